@@ -114,10 +114,9 @@ class BackupFields(ConvertibleMapping[BackupPolicy]):
     def to_value(self) -> BackupPolicy:
         """Build the policy."""
         is_hourly = not self.has_key("schedule")
-        interval_s = self.test_interval_s
-        if is_hourly and self.has_key("test_interval") and interval_s == _DEFAULT_POLICY.test_interval_s:
-            interval_s -= 0.001  # the model's default stands for "not written", which means daily here
-        return self.build_model(BackupPolicy, is_hourly=is_hourly, test_interval_s=interval_s)
+        # With a `schedule`, the model's default applies anyway, and the policy stays as earlier releases stored it.
+        has_test_interval = is_hourly and self.has_key("test_interval")
+        return self.build_model(BackupPolicy, is_hourly=is_hourly, has_test_interval=has_test_interval)
 
     def check(self) -> None:
         """Require both commands for a hook, and reject them for other methods."""

@@ -27,13 +27,16 @@ from swarmlet.api.routes import ROUTES
 from swarmlet.cli.failures import print_error
 from swarmlet.cli.output import format_losses
 from swarmlet.errors import SwarmletError
+from swarmlet.features.machines.commands.provisioning import removal
 from swarmlet.features.machines.commands.provisioning.logins import Logins
 from swarmlet.features.machines.ssh import steps
 from swarmlet.features.volumes.calls import SnapshotCost, VolumeCalls
 from swarmlet.main.cli import app
 from swarmlet.model.backups import VOLUME_BACKUPS
+from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.losses import Loss, fingerprint_losses
+from swarmlet.model.observed import Liveness
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.model.volumes import CopyReport, CopyRole, OperationStep, SnapshotInfo, Volume, VolumeClass, VolumeOptions
@@ -102,7 +105,7 @@ SCENARIOS = [
     Scenario(
         "volume import bank_copied old.tar --replace",
         "POST volume-imports",
-        "will not be used again",
+        "goes on without its data",
         True,
         {"name": "bank_copied", "replace": True},
     ),
@@ -221,7 +224,9 @@ async def add_things_to_lose(cluster: PopulatedCluster) -> None:
         return SnapshotCost(size_bytes=2**20, copy_bytes=0, room_bytes=0, has_room=True, duration_s=0)
 
     # No node runs that could serve these calls.
-    node = SimpleNamespace(delete_snapshot=answer, is_empty=answer, estimate_snapshot=estimate)
+    node = SimpleNamespace(
+        delete_snapshot=answer, is_empty=answer, count_unlogged_tables=answer, estimate_snapshot=estimate
+    )
     cluster.api.agent.services[VolumeCalls] = node
 
 
@@ -552,6 +557,71 @@ async def test_a_node_with_replaced_data_is_not_drained_and_removed(
     assert refused.has_failed and "swarmlet machine drain node3" in refused.output, refused.output
     assert re.search("ONLY COPY.*ledger on node3: snapshot before-epoch-2", refused.output)
     assert read_store(cluster) == before
+
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize("is_dead", [True, False])
+async def test_no_drain_is_advised_for_a_dead_or_drained_node(cluster: PopulatedCluster, is_dead: bool) -> None:
+    membership = cluster.api.agent.membership
+    observed = membership.observed().nodes["node3"]
+    report = CopyReport(role=CopyRole.STALE, snapshots=(SnapshotInfo(name="mine", created_at=0, epoch=1),))
+    if not is_dead:
+        await cluster.send("PUT nodes/node3/drain", {})
+    liveness = Liveness.DEAD if is_dead else Liveness.ALIVE
+    membership._store_node(replace(observed, liveness=liveness, volumes={"ledger": report}))
+
+    refused = await run("machine rm node3 --dry-run")
+    membership._store_node(observed)
+
+    assert "'swarmlet machine rm --force node3'" in refused.output and "machine drain" not in refused.output
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_a_removal_that_leaves_one_voter_says_so(cluster: PopulatedCluster) -> None:
+    assert "ONE voter" not in (await run("machine rm node3 --dry-run")).output
+    await cluster.store(cluster.state.identities["node3"].value.model_copy(update={"role": NodeRole.VOTER}))
+
+    assert "ONE voter" in (await run("machine rm node3 --dry-run")).output
+    assert "ONE voter" not in (await run("machine rm node4 --force --dry-run")).output
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_a_drain_that_leaves_data_behind_lists_it(
+    cluster: PopulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    membership = cluster.api.agent.membership
+    observed = membership.observed().nodes["node3"]
+    report = CopyReport(role=CopyRole.STALE, snapshots=(SnapshotInfo(name="mine", created_at=0, epoch=1),))
+    loop = asyncio.get_running_loop()
+
+    async def take_snapshot() -> None:
+        membership._store_node(replace(observed, volumes={"ledger": report}))
+
+    def drain(*_arguments: object, **_options: object) -> None:
+        asyncio.run_coroutine_threadsafe(take_snapshot(), loop).result()
+
+    monkeypatch.setattr(removal, "wait_until_drained", drain)  # there is no agent to drain
+    monkeypatch.setattr(removal, "CLEANUP_WAIT_S", 0.01)
+
+    refused = await run("machine rm node3 --yes")
+    membership._store_node(observed)
+
+    assert re.search("ONLY COPY.*ledger on node3: snapshot mine", refused.output), refused.output
+    assert cluster.state.nodes["node3"].value.drain is None
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_a_snapshot_with_unlogged_rows_is_restored_only_by_force(
+    cluster: PopulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def count_one(*_arguments: object) -> int:
+        return 1
+
+    monkeypatch.setattr(cluster.api.agent.get(VolumeCalls), "count_unlogged_tables", count_one)
+
+    refused = await run("restore --volume ledger --from monday --detach --yes")
+
+    assert refused.has_failed and re.search("ONLY COPY.*rows in unlogged tables", refused.output), refused.output
 
 
 @pytest.mark.asyncio(loop_scope="module")

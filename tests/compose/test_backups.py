@@ -80,4 +80,4 @@ def test_volumes_may_repeat_or_omit_a_setting_of_the_stack() -> None:
 def test_written_test_interval_replaces_the_daily_test(backup: str, days: float) -> None:
     merged = merge_policies([VolumeOptions(backup=policy(backup))])
 
-    assert merged.test_interval_s == pytest.approx(days * 86_400)
+    assert merged.test_interval_s == days * 86_400

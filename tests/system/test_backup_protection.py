@@ -116,7 +116,7 @@ def test_loading_a_dump_follows_no_link_in_a_host_path(shop: Stack) -> None:
     assert "/srv/shop/conf is a symbolic link" in output(restored)
 
 
-def test_a_backup_of_files_says_when_it_lacks_unlogged_tables(shop: Stack) -> None:
+def test_unlogged_rows_beside_other_volumes_are_dumped_and_restored(shop: Stack) -> None:
     web = IDLE | {"volumes": ["uploads:/uploads"]}
     shop.deploy({"db": POSTGRES.service | {"volumes": [f"data:{DATA}"]}, "web": web}, data={}, uploads={})
     wait_for_first_backup(shop)
@@ -125,8 +125,20 @@ def test_a_backup_of_files_says_when_it_lacks_unlogged_tables(shop: Stack) -> No
 
     shop.shell("db", "psql -U postgres -c 'INSERT INTO carts DEFAULT VALUES'")
 
-    assert "do not include the unlogged tables in shop_data" in output(shop.cli("backup", "shop"))
-    assert "unlogged tables in shop_data" in shop.cli("status").stdout
+    shop.cli("volume", "snapshot", "shop_data", "running")
+    refused = shop.cli("restore", "--volume", "shop_data", "--from", "running", "--yes", check=False)
+    assert refused.returncode and "has rows in unlogged tables" in output(refused)
+
+    def has_tested_dump() -> bool:
+        view = backups_of(shop)
+        return bool(view["state"] == "ok" and view["backups"][-1]["method"] == "postgres")
+
+    shop.cli("backup", "shop")
+    eventually("a dump has followed the backup of the files", has_tested_dump, 3 * WITHIN_S, 0.5)
+    shop.shell("db", "psql -U postgres -c 'DELETE FROM carts'")
+    shop.cli("restore", "shop", "--at", "now", "--yes")
+
+    assert shop.shell("db", "psql -U postgres -tAc 'SELECT count(*) FROM carts'") == "1"
 
 
 def test_files_replace_a_dump_that_would_omit_something(shop: Stack) -> None:

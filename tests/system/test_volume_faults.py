@@ -215,6 +215,8 @@ def test_a_failover_fences_a_partitioned_primary_and_reports_the_lost_commits(sh
         WITHIN_S,
         0.5,
     )
+    assert "--from diverged-epoch-1" in shop.cli("status", check=False).stdout
+    assert "from a node that has returned" in shop.cli("restore", shop.name, check=False).stdout
 
 
 def test_a_half_received_snapshot_is_not_promoted(shop: Stack) -> None:

@@ -37,8 +37,8 @@ class StackBackupsView(ApiModel):
 
     stack: str
     state: str
-    """`ok`, `partial`, `suspect`, `failed`, `overdue`, `none`, `removed`; or `requested`, `running`, `testing` or
-    `restoring`.
+    """`ok`, `partial`, `degraded`, `suspect`, `failed`, `overdue`, `none`, `removed`; or `requested`, `running`,
+    `testing` or `restoring`.
     """
     schedule: str
     """Empty if the stack is backed up only on demand."""

@@ -7,6 +7,7 @@ from math import inf
 from swarmlet.cluster.duty import StepResult, Term
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.cluster.transport.errors import PeerUnavailable
 from swarmlet.errors import SwarmletError
 from swarmlet.features.backups.core.listings import Location, list_locations, merge_listings
 from swarmlet.features.backups.core.requests import require_repository
@@ -112,6 +113,7 @@ class RepositoryUpkeep:
         """Check a stack's restic repositories, record missing backups and errors, and return whether that succeeded."""
         listings = {}
         errors = dict[str, str]()
+        is_complete = True
         old_records = [stored.value for stored in records]
         for record in old_records:
             for location in self._list_writable_locations(record, record.backups):
@@ -120,26 +122,34 @@ class RepositoryUpkeep:
                         if is_full:
                             await restic.check()
                         listings[location] = await list_backups(restic, location.repository, location.node)
+                except PeerUnavailable:
+                    # That says nothing about the backups. The node's absence is reported for as long as it lasts.
+                    is_complete = is_complete and location not in list_locations(record, record.backups[-1])
                 except SwarmletError as error:
-                    # Record the error, unless it concerns a node that stores only older backups. A node that is down
-                    # is reported elsewhere.
+                    # Record the error, unless it concerns a node that stores only older backups.
                     is_remote = not location.node  # on S3 or SFTP
                     has_newest_backup = location in list_locations(record, record.backups[-1])
                     if is_remote or has_newest_backup:
-                        place = "" if is_remote else f"on {node_name(self._state, location.node)}: "
-                        errors[record.name] = f"{place}{error}"[:ERROR_CHARACTERS_MAX]
+                        errors[record.name] = self._describe_error(location, error)
 
         merged = merge_listings(old_records, listings)
         updated_records = []
         for record in merged:
             updated_records.append(record.model_copy(update={"check_error": errors.get(record.name, "")}))
         if updated_records == old_records:
-            return not errors
+            return is_complete and not errors
         # The commit fails with a conflict if a backup or a prune began during the check, and may have distorted it.
         transaction = merge_all(
             map(build_write, updated_records, records), f"checked the backups of stack {updated_records[0].stack}"
         )
-        return await self._term.commit(transaction) and not errors
+        return await self._term.commit(transaction) and is_complete and not errors
+
+    def _describe_error(self, location: Location, error: SwarmletError) -> str:
+        """Return the text of an error at a location, with its node's name in place of the id."""
+        if not location.node:
+            return str(error)[:ERROR_CHARACTERS_MAX]
+        name = node_name(self._state, location.node)
+        return f"on {name}: {str(error).replace(location.node, name)}"[:ERROR_CHARACTERS_MAX]
 
     def _may_prune(self, record: VolumeBackups) -> bool:
         """Return whether a volume has discarded backups, no backup or restore under way, and no pending retry delay."""
@@ -162,8 +172,9 @@ class RepositoryUpkeep:
             except SwarmletError as failure:
                 deleted_ids -= {backup.id for backup in backups}
                 self._prune_retry_at[record.name] = self._term.now() + PRUNE_RETRY_S
-                if not (isinstance(failure, RepositoryLocked) and self._may_wait_for_lock(record.name)):
-                    error = str(failure)[:ERROR_CHARACTERS_MAX]
+                awaits_lock = isinstance(failure, RepositoryLocked) and self._may_wait_for_lock(record.name)
+                if not awaits_lock and not isinstance(failure, PeerUnavailable):
+                    error = self._describe_error(location, failure)
         if len(deleted_ids) == len(record.discarded):
             self._locked_since.pop(record.name, None)
 

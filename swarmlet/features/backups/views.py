@@ -7,6 +7,7 @@ from swarmlet.features.backups.core.methods import list_restored_together
 from swarmlet.features.backups.core.requests import find_backup_obstacle, find_latest_set
 from swarmlet.features.backups.schema import BackupSetView, StackBackupsView, VolumeBackupsView
 from swarmlet.features.volumes.backup_schema import RestoreTestView
+from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.protection.problems import (
     BackupProblem,
     find_obstacle,
@@ -32,7 +33,8 @@ from swarmlet.features.volumes.protection.schedules import (
 )
 from swarmlet.features.volumes.views import build_backup_view
 from swarmlet.model.backups import VolumeBackups
-from swarmlet.model.ids import StackName
+from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
 
 
@@ -53,6 +55,9 @@ def build_stack_view(
 
     # List the data that the newest set lacks: what is never backed up, and the volumes that have joined since.
     newest = find_newest_set(records, volumes) if volumes else None
+    absent_holders = _name_absent_holders(snapshot, newest) if newest else []
+    if absent_holders:
+        messages.append(f"its newest backup is on {format_name_list(absent_holders)}, which cannot be reached")
     uncovered = list(describe_omitted_data(state, usage, stack))
     if newest:
         uncovered += [volume.name for volume in find_left_out(state, newest.id, volumes)]
@@ -75,7 +80,8 @@ def build_stack_view(
         "removed": sets and not state.volumes_of_stack(stack),
         "overdue": any(problem.is_overdue for problem in own_problems),
         "failed": (own_problems and has_failed) or (newest and obstacle),
-        "suspect": own_problems,
+        "suspect": any(problem.is_suspect for problem in own_problems),
+        "degraded": own_problems or absent_holders,
         "partial": newest and uncovered,
         "ok": newest,
     }
@@ -119,7 +125,8 @@ def build_volume_view(
         **_list_activities(state, [record]),
         "removed": volume is None,
         "failed": own_problems and (record.error or record.restore_error or (test and test.error)),
-        "suspect": own_problems,
+        "suspect": any(problem.is_suspect for problem in own_problems),
+        "degraded": own_problems,
         "ok": volume and record.newest_of(volume.id),
     }
     own_state = next((name for name, applies in condition_by_state.items() if applies), "none")
@@ -138,6 +145,14 @@ def build_volume_view(
         backups=[build_backup_view(snapshot, backup) for backup in record.backups],
         last_test=test and RestoreTestView.from_sources(test),
     )
+
+
+def _name_absent_holders(snapshot: ClusterSnapshot, backup_set: BackupSet) -> list[str]:
+    """Name the members that have a copy of a set, and that are not available."""
+    holders = set[NodeId]()
+    for backup in backup_set.backups.values():
+        holders.update(snapshot.state.nodes.keys() & backup.nodes)
+    return sorted(snapshot.node_name(node) for node in holders if not is_available(snapshot.reconcile_input, node))
 
 
 def _build_set_view(snapshot: ClusterSnapshot, backup_set: BackupSet, *, is_complete: bool) -> BackupSetView:

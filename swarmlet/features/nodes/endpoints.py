@@ -40,6 +40,10 @@ class EventsQuery(Query):
     from_: Annotated[WholeNumber | None, Field(alias="from")] = None
 
 
+VOTERS_SUBJECT = "the other voters"
+"""The subject of the loss that says that a node's removal leaves a single voter."""
+
+
 class NodeRemovalQuery(Query):
     """The query parameter of a node's removal."""
 

@@ -13,6 +13,7 @@ from pydantic import Field
 from swarmlet._util.channel import Channel
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import EMPTY, DuplexRpc, PeerNetwork, Rpc, StreamRpc, TrustLevel
+from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.storage.errors import TransferFailed
 from swarmlet.features.volumes.storage.jobs import CHUNK_BYTES, JOB_TIMEOUT_S, QUICK_JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S, connect
@@ -71,6 +72,12 @@ class Emptiness(FrozenModel):
     is_empty: bool
 
 
+class UnloggedTables(FrozenModel):
+    """A node's answer to `COUNT_UNLOGGED_TABLES`."""
+
+    count: int = Field(ge=0, lt=1 << 63)
+
+
 # A member may fetch a volume only if an operation or a replica assignment sends it there.
 FETCH_DATA = DuplexRpc("volume.fetch-data", VolumeRequest, TrustLevel.MEMBER)
 FETCH_REPLICA = DuplexRpc("volume.fetch-replica", VolumeRequest, TrustLevel.MEMBER)
@@ -85,6 +92,9 @@ EXPORT = StreamRpc("volume.export", VolumeRequest, bytes, TrustLevel.VOTER, STAL
 DELETE_SNAPSHOT = Rpc("volume.delete-snapshot", VolumeRequest, EMPTY, TrustLevel.VOTER, QUICK_JOB_TIMEOUT_S)
 ESTIMATE_SNAPSHOT = Rpc("volume.estimate-snapshot", VolumeRequest, SnapshotCost, TrustLevel.VOTER, ESTIMATE_TIMEOUT_S)
 CHECK_EMPTY = Rpc("volume.check-empty", VolumeRequest, Emptiness, TrustLevel.VOTER, ESTIMATE_TIMEOUT_S)
+COUNT_UNLOGGED_TABLES = Rpc(
+    "volume.count-unlogged-tables", VolumeRequest, UnloggedTables, TrustLevel.VOTER, ESTIMATE_TIMEOUT_S
+)
 READ_DATABASE_VERSION = Rpc(
     "volume.read-database-version", VolumeRequest, DatabaseVersion, TrustLevel.VOTER, ESTIMATE_TIMEOUT_S
 )
@@ -134,6 +144,14 @@ class VolumeCalls:
         """Return whether a volume has no file or directory now. Only voters may call this."""
         answer = await self._network.call(node, CHECK_EMPTY, self._build_request(ref))
         return answer.is_empty
+
+    async def count_unlogged_tables(self, node: NodeId, ref: VolumeRef, snapshot: str) -> int | None:
+        """Return how many tables a start on a snapshot would empty; None if its node cannot tell. For voters only."""
+        try:
+            answer = await self._network.call(node, COUNT_UNLOGGED_TABLES, self._build_request(ref, snapshot))
+        except SwarmletError:  # a node of an older release lacks this call
+            return None
+        return answer.count
 
     async def read_database_version(self, node: NodeId, ref: VolumeRef, directory: str) -> str:
         """Return the major version of the PostgreSQL files in a volume's directory, or "". For voters only."""

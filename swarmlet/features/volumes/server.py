@@ -45,6 +45,7 @@ class VolumeServer:
         network.serve(calls.DELETE_SNAPSHOT, self._delete_snapshot)
         network.serve(calls.ESTIMATE_SNAPSHOT, self._estimate_snapshot)
         network.serve(calls.CHECK_EMPTY, self._check_empty)
+        network.serve(calls.COUNT_UNLOGGED_TABLES, self._count_unlogged_tables)
         network.serve(calls.READ_DATABASE_VERSION, self._read_database_version)
 
     async def _catch_up(self, request: VolumeRequest) -> None:
@@ -133,6 +134,10 @@ class VolumeServer:
     async def _check_empty(self, _caller: NodeId, request: VolumeRequest) -> calls.Emptiness:
         await self._catch_up(request)
         return calls.Emptiness(is_empty=await self._store.is_empty(request.ref))
+
+    async def _count_unlogged_tables(self, _caller: NodeId, request: VolumeRequest) -> calls.UnloggedTables:
+        await self._catch_up(request)
+        return calls.UnloggedTables(count=await self._store.count_unlogged_tables(request.ref, request.name))
 
     async def _read_database_version(self, _caller: NodeId, request: VolumeRequest) -> DatabaseVersion:
         await self._catch_up(request)

@@ -101,6 +101,7 @@ def volume_problems(snapshot: ClusterSnapshot, principal: Principal) -> list[str
         volume = stored.value
         if principal.can_read(volume.stack) and not inputs.state.is_copy(volume.stack):
             problems += map(str, health.find_faults(inputs, volume, latest_operations.get(volume.id), usage))
+            problems += health.describe_diverged_data(inputs, volume)
             if volume.is_provisioned and snapshot.is_unaccounted_for(volume.node):
                 problems.append(f"volume {volume.name} is on {snapshot.node_name(volume.node)}, which does not respond")
     problems += describe_unprotected_data(snapshot.state, usage, principal.can_read)

@@ -190,8 +190,8 @@ def _list_volume_settings(spec: ServiceSpec, mount: Mount, *, is_deploy: bool) -
         yield "external", mount.is_external
         yield "driver_opts", mount.driver_options
         options = spec.volume_options.get(mount.source, VolumeOptions())
-        # A service that an earlier release has stored lacks `is_hourly`, although its file says the same.
-        backup = options.backup and options.backup.model_copy(update={"is_hourly": False})
+        # A service that an earlier release has stored lacks these fields, although its file says the same.
+        backup = options.backup and options.backup.model_copy(update={"is_hourly": False, "has_test_interval": False})
         yield "x-swarmlet", options.model_copy(update={"backup": backup})
 
 

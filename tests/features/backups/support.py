@@ -140,6 +140,7 @@ def report_from(
     error: str = "",
     size_bytes: int = 1,
     database_ids: tuple[str, ...] = (),
+    unlogged_in: str = "",
 ) -> RunResult:
     """Report the result for the parts of a run that are assigned to a node."""
     manifest = Manifest(digest="", file_count=1, size_bytes=size_bytes, database_ids=database_ids)
@@ -149,6 +150,8 @@ def report_from(
         if part.node == node and part.is_assigned:
             copies = dict.fromkeys(part.repository_nodes, run.id)
             new = a_backup("", 0, id=run.id, manifest=manifest, is_on_volumes_disk=True, copies=copies)
+            if stored.value.name == unlogged_in and not part.method.is_dump:
+                new = new.model_copy(update={"manifest": manifest.model_copy(update={"unlogged_table_count": 1})})
             backups[stored.value.name] = new
             listed[stored.value.name] = tuple(backup.id for backup in stored.value.backups)
     result = RunResult(run=run.id, error=error, backups={} if error else backups, listed=listed)
@@ -165,6 +168,7 @@ def report(
     test_error: str = "",
     size_bytes: int = 1,
     database_ids: tuple[str, ...] = (),
+    unlogged_in: str = "",
 ) -> None:
     """Take a run through all its stages, and end its test."""
     while parts := find_runs(sim.state).get(run.id):
@@ -172,7 +176,15 @@ def report(
         if all(part.backup for _, part in parts):
             assert sim.commit(build_success(sim.state, parts, sim.now))
         elif assigned:
-            report_from(sim, run, assigned[0].node, error=error, size_bytes=size_bytes, database_ids=database_ids)
+            report_from(
+                sim,
+                run,
+                assigned[0].node,
+                error=error,
+                size_bytes=size_bytes,
+                database_ids=database_ids,
+                unlogged_in=unlogged_in,
+            )
         else:
             lead(sim)
             take_snapshots(sim)

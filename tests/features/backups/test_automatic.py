@@ -340,7 +340,7 @@ def test_status_names_the_unlogged_tables_that_a_backup_lacks() -> None:
 
     sim.commit(records_of(sim.state)[DATA].build_update(backups=(backup.model_copy(update={"manifest": manifest}),)))
 
-    assert f"lack the rows of PostgreSQL's unlogged tables in {DATA}" in status_lines(sim)[0]
+    assert f"lacks the rows of PostgreSQL's unlogged tables in {DATA}" in status_lines(sim)[0]
 
 
 @pytest.mark.parametrize("policy", [None, BackupPolicy()])

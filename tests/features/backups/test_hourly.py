@@ -33,6 +33,7 @@ from tests.features.backups.support import (
     report,
     start_run,
     status_lines,
+    take_snapshots,
     upgrade,
 )
 from tests.features.volumes.core.simulation import STACK, Simulation
@@ -41,8 +42,8 @@ HOUR_S = 3600
 
 
 def back_up_after_midnight(sim: Simulation) -> None:
-    """Take the first backup, early in a day."""
-    sim.now += DAY_S - sim.now % DAY_S
+    """Take the first backup, early in a day and of data that is no longer young."""
+    sim.now += 2 * DAY_S - sim.now % DAY_S
     report(sim, start_run(sim))
 
 
@@ -237,3 +238,56 @@ def test_a_scheduled_backup_that_reads_live_data_gives_way_to_a_deployment(image
     sim.commit(sim.state.deployments[STACK][1].build_update(status=DeploymentStatus.HEALTHY))
     run = lead(sim).run
     assert run is not None and run.is_interim
+
+
+def list_gaps_min(sim: Simulation, count: int) -> list[int]:
+    """Take the next backups, which must be interim ones, and return the minutes that have passed before each."""
+    gaps = []
+    for _ in range(count):
+        since = sim.now
+        run = start_run(sim)
+        assert run.is_interim and not run.is_tested
+        gaps.append(round((run.started_at - since) / 60))
+        report(sim, run)
+    return gaps
+
+
+def test_the_intervals_double_from_a_volume_s_creation_up_to_the_hour() -> None:
+    sim = automatic_cluster()
+    sim.now += DAY_S - sim.now % DAY_S
+    sim.commit(sim.state.volumes[DATA].build_update(created_at=sim.now))
+    report(sim, start_run(sim))
+
+    assert list_gaps_min(sim, 7) == [5, 5, 10, 20, 40, 60, 60]
+    assert (schedule_of(sim), status_lines(sim)) == ("@hourly", [])
+
+
+def test_a_backup_soon_follows_the_restore_of_data_that_no_backup_has() -> None:
+    sim = automatic_cluster()
+    back_up_after_midnight(sim)
+    sim.request(lambda inputs: requests.build_snapshot(inputs, [DATA], "mine"))
+    take_snapshots(sim)
+    sim.step(300)
+    assert sim.request(lambda inputs: requests.build_snapshot_restore(inputs, DATA, "mine"))
+    take_snapshots(sim)
+
+    assert list_gaps_min(sim, 3) == [1, 5, 6]
+
+
+def test_a_written_schedule_gets_no_early_backups() -> None:
+    sim = cluster_with(BackupPolicy(schedule="@weekly"))
+    upgrade(sim)
+    finish_deploy(sim)
+    report(sim, start_run(sim))
+
+    assert lead(sim, 600).run is None
+
+
+def test_frequent_backups_do_not_push_out_the_hourly_ones() -> None:
+    hours = [0, *range(25, 47), *(47 + minute / 60 for minute in range(0, 60, 5)), 48]
+    backups = []
+    for index, hour in enumerate(hours):
+        backups.append(a_backup("v", hour / 24, is_interim=hour % 24 != 0, id=f"{index:08}", set_id=str(index)))
+    records = [VolumeBackups(name=DATA, stack=STACK, created_at=0, backups=tuple(backups))]
+
+    assert select_expired_sets(records, list_sets(records, STACK)[-1], Retention()) == []

@@ -388,7 +388,7 @@ def test_backup_is_restored_on_another_node_without_a_cache_or_empty_volume(
     assert {stored.value.node for stored in cluster.state.volumes.values()} == {"n2"}
     assert cluster.outcomes()[-1] == ("healthy", 2)
     assert "These volumes were not saved, and start EMPTY: web_extra." in list_texts(plan)
-    assert any("Its data on n1 will not be used again" in text for text in list_texts(plan))
+    assert any("goes on without its data on n1" in text for text in list_texts(plan))
 
 
 @pytest.mark.parametrize("liveness", [Liveness.DEAD, Liveness.LEFT])
@@ -492,6 +492,8 @@ def test_dry_run_names_everything_that_is_lost(cluster: RestoringCluster) -> Non
     assert others == [
         "postgres recovers as after a power cut, which EMPTIES any unlogged tables.",
         "redis gets only the keys that it had saved to disk by then.",
+        "The saved data of web_db could not be examined for unlogged tables. PostgreSQL EMPTIES such tables when it "
+        "starts on that data.",
         "This data is NOT restored, and may not fit the restored data: web_cache, /srv/data.",
         "These images are not pinned to a digest, so they may be NEWER than the data: postgres:17, redis:7.",
         "These services are removed: worker.",

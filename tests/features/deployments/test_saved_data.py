@@ -5,11 +5,14 @@ import re
 import pytest
 from msgspec.structs import replace
 
+from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.features.deployments.core.restores import build_restore_start, plan_point_restore
 from swarmlet.features.deployments.core.timeline import RestorePoint, Selector, list_restore_points
 from swarmlet.features.deployments.core.traffic import Examination
 from swarmlet.features.volumes.core import requests
-from swarmlet.model.deployments import SAVED_DATA, RestorePointKind, Risk, RiskKind
+from swarmlet.features.volumes.protection.losses import list_retained_losses
+from swarmlet.features.volumes.views import volume_problems
+from swarmlet.model.deployments import SAVED_DATA, DeploymentStatus, RestorePointKind, Risk, RiskKind
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.releases.versions import FIRST_LEVEL
@@ -30,6 +33,7 @@ from tests.features.deployments.test_restores import (
     restore_from_saved_state,
     save_state,
 )
+from tests.features.volumes.test_views import ADMIN
 
 
 @pytest.fixture
@@ -226,7 +230,8 @@ def test_restore_to_before_a_default_middleware_needs_force(cluster: RestoringCl
     cluster.ship(*release("2", **routed))
     cluster.ship(*release("3", **routed, middlewares={"office": office}))
 
-    plan = cluster.plan(Selector(before=3))
+    examinations = {ServiceId("web.postgres"): Examination()}
+    plan = plan_point_restore(cluster.inputs, cluster.choose(Selector(before=3)), "ada", "", None, examinations)
 
     assert [loss.subject for loss in plan.losses if loss.is_only_copy] == ["the default middleware office"]
 
@@ -239,3 +244,64 @@ def test_restore_to_just_before_a_new_password_needs_force(cluster: RestoringClu
 
     with pytest.raises(AdmissionError, match=r"may already have the password of deployment 2.*--force"):
         build_restore_start(cluster.inputs, cluster.plan(Selector(before=2)))
+
+
+@pytest.mark.parametrize(
+    ("count", "examination", "needs_force"),
+    [
+        (0, None, False),
+        (1, Examination(), True),
+        (None, Examination(), False),
+        (None, Examination(volatile=["the unlogged table shop.carts"]), True),
+        (None, None, True),
+    ],
+)
+def test_restore_that_may_empty_unlogged_tables_needs_force(
+    cluster: RestoringCluster, count: int | None, examination: Examination | None, needs_force: bool
+) -> None:
+    cluster.ship(*release("2"))
+    point = cluster.choose(Selector(before=2))
+    point.volumes[DB] = point.volumes[DB]._replace(unlogged_table_count=count)
+    examinations = {ServiceId("web.postgres"): examination} if examination else {}
+
+    plan = plan_point_restore(cluster.inputs, point, "ada", "", None, examinations)
+
+    assert any(loss.is_only_copy for loss in plan.losses) == needs_force
+    assert ("unlogged" in " ".join(list_texts(plan))) == (count != 0)
+
+
+def test_diverged_data_is_listed_and_reported_until_it_is_restored(cluster: RestoringCluster) -> None:
+    backup = cluster.back_up(DATA, DB)
+    written_at = cluster.now
+    for name, age_s in ((DATA, 100), (DB, 0)):
+        info = SnapshotInfo(name="diverged-epoch-1", created_at=written_at - age_s, epoch=1, set_id="restore")
+        cluster.snapshots[name][info.name] = NodeId("n1"), info
+    cluster.run(2)
+
+    def list_reminders() -> list[str]:
+        snapshot = ClusterSnapshot(cluster.state, cluster.observed, {}, None, cluster.now)
+        return [line for line in volume_problems(snapshot, ADMIN) if "diverged" in line]
+
+    point = list_restore_points(cluster.inputs, STACK)[0]
+    assert (point.kind, point.taken_at, set(point.volumes)) == ("diverged", written_at, {DATA, DB})
+    assert cluster.choose(cluster.just_now()).id == backup
+    assert f"'swarmlet restore --volume {DATA} --from diverged-epoch-1'" in list_reminders()[0]
+
+    cluster.restore(Selector(id=point.id))
+
+    assert (cluster.epochs(), list_reminders()) == ({DATA: 2, DB: 2}, [])
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_deploy_snapshots_hold_a_node_only_while_a_failed_release_needs_them(
+    cluster: RestoringCluster, has_failed: bool
+) -> None:
+    cluster.ship(*release("2"))
+    if has_failed:
+        stored = cluster.state.current_deployment(STACK)
+        assert stored is not None and cluster.commit(stored.build_update(status=DeploymentStatus.FAILED))
+
+    losses = list(list_retained_losses(cluster.inputs, NodeId("n1")))
+
+    assert [loss.is_only_copy for loss in losses] == [has_failed] * 2
+    assert ("can no longer be undone with 'swarmlet restore --before'" in losses[0].text) != has_failed

@@ -15,16 +15,18 @@ from swarmlet.features.volumes.core.operations import build_failure, build_succe
 from swarmlet.features.volumes.schema import VolumeView
 from swarmlet.features.volumes.views import volume_problems, volume_views
 from swarmlet.model.access import AccessGrant, AccessRole, Principal
+from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.spec import ServiceSpec, VolumeMode
-from swarmlet.model.transaction import Transaction
+from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volumes import DataLoss, RestoreSource, SnapshotInfo, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.nodes.roles import build_node_removal
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.features.backups.support import a_backup
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_stack
 from tests.workloads.controllers.volume_builders import (
     PATH,
@@ -234,9 +236,20 @@ def test_a_lost_node_is_reported_with_the_next_command() -> None:
     assert view_of(cluster).state == "unavailable"
     assert diagnosed(cluster) == ["node-down: the other nodes cannot reach it", f"volume-unavailable: {summary}"]
     unavailable, unprotected = volume_problems(snapshot_of(cluster), ADMIN)
-    remedy = "make sure that n2 is off and restore it with 'swarmlet restore --volume web_data --force'"
+    remedy = "list its saved data with 'swarmlet restore --volume web_data'"
     assert unavailable == f"{summary}: bring n2 back, or {remedy}"
     assert unprotected.startswith("Nothing is backed up")
+
+
+def test_a_lost_volume_with_a_backup_gets_one_command_that_restores_it() -> None:
+    cluster = running()
+    backups = (a_backup(volume(cluster).id, 1),)
+    assert cluster.commit(build_write(VolumeBackups(name="web_data", stack=WEB, created_at=0, backups=backups), None))
+
+    service_problem = lose(cluster)
+
+    command = "restore it with 'swarmlet restore --volume web_data --from latest --force'"
+    assert service_problem.endswith(command) and volume_problems(snapshot_of(cluster), ADMIN)[0].endswith(command)
 
 
 def test_missing_data_is_the_only_finding_for_a_task_that_cannot_start() -> None:

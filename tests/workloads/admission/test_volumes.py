@@ -396,12 +396,13 @@ def test_a_lease_is_warned_about_if_one_failure_can_end_the_quorum(
     assert any("does not survive the loss of a voter" in warning for warning in warnings_of(cluster, spec)) == is_warned
 
 
-def test_a_backup_key_without_a_schedule_keeps_the_tasks_that_an_earlier_release_has_started() -> None:
+@pytest.mark.parametrize("keys", ["", "test_interval: 168h"])
+def test_a_backup_key_without_a_schedule_keeps_the_tasks_that_an_earlier_release_has_started(keys: str) -> None:
     def build_stack(backup: str) -> StackSpec:
         return a_stack(MOUNT, data=f"{{x-swarmlet: {{backup: {backup}}}}}", other="volumes: ['data:/data:ro']")
 
     # An earlier release stored the same for both.
-    stored, unchanged = build_stack("{schedule: '@daily'}"), build_stack("{}")
+    stored, unchanged = build_stack("{schedule: '@daily'}"), build_stack(f"{{{keys}}}")
     cluster = running(stored)
     tasks = cluster.tasks(DB)
 
@@ -410,4 +411,5 @@ def test_a_backup_key_without_a_schedule_keeps_the_tasks_that_an_earlier_release
     cluster.settle()
 
     assert tasks and cluster.tasks(DB) == tasks
-    assert cluster.state.volumes["shop_data"].value.options.backup == BackupPolicy(is_hourly=True)
+    policy = cluster.state.volumes["shop_data"].value.options.backup
+    assert policy == BackupPolicy(is_hourly=True, has_test_interval=bool(keys))

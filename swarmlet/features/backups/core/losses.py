@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from swarmlet.features.backups.core.methods import list_restored_together
 from swarmlet.features.backups.core.requests import refuse
-from swarmlet.features.volumes.protection.losses import list_restore_losses
+from swarmlet.features.volumes.protection.losses import list_restore_losses, list_unlogged_losses
 from swarmlet.features.volumes.protection.records import find_set, has_backups, records_of
 from swarmlet.model.backups import Backup, BackupRepository, VolumeBackups
 from swarmlet.model.ids import StackName
@@ -52,6 +52,12 @@ def list_backup_restore_losses(
 ) -> Iterator[Loss]:
     """Yield what is lost by restoring one volume's backup in place, with the rest of its placement group."""
     yield from list_restore_losses(inputs, restore, backup.created_at)
+    restored_names = {ref.name for ref in restore.volumes}
+    table_counts = {}
+    for name, member in find_set(inputs.state, record.stack, backup.set_id).items():
+        if name in restored_names:
+            table_counts[name] = member.manifest.unlogged_table_count
+    yield from list_unlogged_losses(inputs.state, table_counts)
     if backup.doubt:
         text = f"Backup {backup.set_id} is suspect: {backup.doubt.rstrip('.')}."
         yield Loss(kind=LossKind.BACKUP, subject=backup.set_id, text=text)
@@ -62,7 +68,6 @@ def list_backup_restore_losses(
     if record.owner_of(backup) != volume.id:
         text = f"Backup {backup.set_id} is not of this data, but of a REMOVED volume that was also named {volume.name}."
         yield Loss(kind=LossKind.VOLUME, subject=volume.name, text=text)
-    restored_names = {ref.name for ref in restore.volumes}
     for member in list_restored_together(inputs.state, volume):
         if member.name not in restored_names:
             text = f"{member.name} is not part of this backup, and keeps its present content."

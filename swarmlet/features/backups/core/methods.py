@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.core.requests import find_group_volumes
+from swarmlet.features.volumes.protection.records import record_of
 from swarmlet.model.backups import BackupMethod, BackupPolicy
 from swarmlet.model.objects import Service
 from swarmlet.model.state import ClusterState
@@ -101,11 +102,15 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
             )
         return policy.method
 
-    # Choose a dump automatically only for a stack's only volume, if that is local and has a single writer. A btrfs
-    # volume has instant snapshots instead, and several volumes can be captured at the same instant only as files.
-    is_sole_local_volume = len(members) == len(writers) == 1 and volume.volume_class is VolumeClass.LOCAL
     needs_files = avoids_dump or bool(policy.exclusions)  # paths can be excluded only from a backup of files
-    if is_sole_local_volume and not needs_files:
+    if needs_files or len(writers) != 1:
+        return BackupMethod.FILES
+    # A btrfs volume has instant snapshots, and several volumes can be captured at the same instant only as files. But
+    # rows that only a dump saves count for more than either.
+    is_sole_local_volume = len(members) == 1 and volume.volume_class is VolumeClass.LOCAL
+    record = record_of(state, volume)
+    needs_dump = record is not None and record.has_unlogged_rows and writers[0].service.stack == volume.stack
+    if is_sole_local_volume or needs_dump:
         return _method_for_image(writers[0].service) or BackupMethod.FILES
     return BackupMethod.FILES
 

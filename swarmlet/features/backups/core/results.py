@@ -80,14 +80,8 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
     if result.error and (is_overtaken(state, parts) or _is_being_moved_or_restored(state, parts)):
         return build_run_interruption(state, parts)
 
-    stored, run = assigned[0]
-    # If a dump that swarmlet chose by itself has failed, fall back on a backup of the volume's files.
-    if result.error and run.is_automatic and run.method.is_dump:
-        request = BackupRequest(
-            repository=run.repository, is_tested=run.is_tested, avoids_dump=True, is_interim=run.is_interim
-        )
-        reason = f"volume {stored.value.name} is backed up as files, because its dump failed"
-        return stored.build_update(reason, run=None, request=request, dump_error=_sanitize_message(result.error))
+    if result.error and any(run.is_automatic and run.method.is_dump for _, run in assigned):
+        return _build_fallback_to_files(parts, result.error)
     # The volumes are restored together, so a run that missed a volume counts as failed. If it were recorded, retention
     # would delete older, complete sets in its favour.
     if result.error or result.backups.keys() != {stored.value.name for stored, _ in assigned}:
@@ -106,6 +100,20 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
         }
         updates.append(stored.build_update(run=run.model_copy(update=fields)))
     return merge_all(updates)
+
+
+def _build_fallback_to_files(parts: RunParts, error: str) -> Transaction:
+    """End all parts of a run whose automatic dump has failed, and request a backup of the files in its place."""
+    updates = []
+    for stored, run in parts:
+        request = BackupRequest(
+            repository=run.repository, is_tested=run.is_tested, avoids_dump=True, is_interim=run.is_interim
+        )
+        discarded = (*stored.value.discarded, run.backup) if run.backup else stored.value.discarded
+        fields = {"request": request, "dump_error": _sanitize_message(error), "discarded": discarded[-BACKUPS_MAX:]}
+        updates.append(stored.build_update(run=None, **fields))
+    first_record, _ = parts[0]
+    return merge_all(updates, f"{first_record.value.stack} is backed up as files, because a dump failed")
 
 
 def is_overtaken(state: ClusterState, parts: RunParts) -> bool:
@@ -351,6 +359,8 @@ def _add_backup(
     new_backup = new_backup.model_copy(update={"warning": _sanitize_message("; ".join(warnings))})
     outcome: dict[str, object] = {"run": None, "finished_at": now, "error": "", "restore_error": "", "missing": ()}
     outcome["duration_s"] = max(0.0, now - run.started_at)
+    if not new_backup.method.is_dump:
+        outcome["has_unlogged_rows"] = new_backup.manifest.unlogged_table_count > 0
     return record.model_copy(update={"backups": (*remaining, new_backup), "copy_error": run.copy_error, **outcome})
 
 

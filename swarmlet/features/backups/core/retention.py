@@ -9,9 +9,11 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 
 from swarmlet.features.volumes.protection.records import BackupSet, list_sets
+from swarmlet.features.volumes.protection.schedules import INTERIM_INTERVAL_S
 from swarmlet.model.backups import Retention, VolumeBackups
 
 INTERIM_SETS_KEPT = 24
+"""This many of the newest interim sets are kept, and the newest one of each of as many hours."""
 
 
 def select_expired(times: Mapping[str, float], keep: Retention) -> set[str]:
@@ -106,7 +108,10 @@ def select_expired_sets(
     kept_ids = complete_times.keys() - select_expired(complete_times, keep)
     oldest_kept_at = min((complete_times[id_] for id_ in kept_ids), default=0.0)
     kept_ids |= {new.id, *tested_ids[-1:], *last_set_by_former_volume.values()}
-    kept_ids |= {interim.id for interim in interim_sets[-INTERIM_SETS_KEPT:] if interim.taken_at >= oldest_kept_at}
+    # The frequent sets of young data must not push out the hourly ones.
+    hourly_sets = list({interim.taken_at // INTERIM_INTERVAL_S: interim for interim in interim_sets}.values())
+    recent_sets = [*interim_sets[-INTERIM_SETS_KEPT:], *hourly_sets[-INTERIM_SETS_KEPT:]]
+    kept_ids |= {interim.id for interim in recent_sets if interim.taken_at >= oldest_kept_at}
     expired = []
     for backup_set in expirable.values():
         if backup_set.id not in kept_ids and (backup_set.is_complete or backup_set.taken_at < oldest_kept_at):

@@ -97,6 +97,8 @@ DEPLOYMENT_WAIT_S = 3600.0
 """How long a scheduled backup waits for a deployment's outcome. It is shorter than the time until it is overdue."""
 CLOCK_SKEW_MAX_S = 3600.0
 """A recorded time further in the future came from a wrong clock, and must not postpone backups or tests."""
+RESTART_WAIT_S = 60.0
+"""How long the services of a restored or imported volume get to start before its first backup."""
 TEST_POLL_S = 1.0
 NEVER = float("inf")
 
@@ -323,10 +325,16 @@ class _SchedulingPass:
             plausible_times = [timestamp for timestamp in times if timestamp <= self._now + CLOCK_SKEW_MAX_S]
             start_times.append(max(plausible_times, default=0.0))
         regular_at = next_scheduled(policy, min(start_times))
-        scheduled_at = min(regular_at, min(start_times) + find_interim_interval_s(self._state, self._schedules[stack]))
 
         # After a failed backup, even a poorly protected stack waits for its retry or its schedule.
         last_attempt = max(records, key=lambda record: record.finished_at)
+        filled_at = 0.0 if last_attempt.error else self._find_fill_time(volumes)
+        data_age_s = min(start_times) - filled_at if filled_at else NEVER
+        interim_at = min(start_times) + find_interim_interval_s(self._state, self._schedules[stack], data_age_s)
+        if data_age_s < 0:
+            interim_at = max(interim_at, filled_at + RESTART_WAIT_S)
+        scheduled_at = min(regular_at, interim_at)
+
         # Record the present, not the scheduled time, so that several missed times cause only one backup.
         first_try = {"scheduled_at": self._now, "retries_left": RETRIES}
         # An interruption resets `scheduled_at`, and must not turn an interim backup into one that `keep` counts.
@@ -342,6 +350,17 @@ class _SchedulingPass:
             return _Attempt(volumes, None, retry, is_interim=self._has_regular_set(volumes, policy))
         self._wake_times.append(min(scheduled_at, retry_at))
         return None
+
+    def _find_fill_time(self, volumes: Sequence[Volume]) -> float:
+        """Return the Unix time at which any of the volumes was last created, restored or imported."""
+        times = []
+        for volume in volumes:
+            times += [volume.created_at, self._record_of(volume).restored_at]
+            origin = self._origins.get(volume.id)
+            if origin and origin.kind is OperationKind.RESTORE:
+                times.append(origin.step_since)
+        # A time in the future comes from a wrong clock.
+        return max((time for time in times if time <= self._now), default=0.0)
 
     def _has_regular_set(self, volumes: Sequence[Volume], policy: BackupPolicy) -> bool:
         """Return whether the volumes have the set that their schedule last asked for, so that a new one is interim."""
@@ -371,7 +390,8 @@ class _SchedulingPass:
         """Return whether a stack is so poorly protected that its backup should not wait for the schedule.
 
         That is the case if its newest backup is not part of one complete set of all its volumes, if its destination
-        has replaced the automatic one, or if a new set would survive the loss of more nodes, as after a move or a join.
+        has replaced the automatic one, if a new set would survive the loss of more nodes, as after a move or a join, or
+        if a dump would save rows that the newest backup lacks.
         """
         newest_set = find_newest_set(list_stack_records(self._state, volumes[0].stack), volumes)
         is_exposed = newest_set is None or any(find_left_out(self._state, newest_set.id, volumes))
@@ -385,7 +405,7 @@ class _SchedulingPass:
                     return False
                 continue
             has_lost_rest_of_set = newest_set is not None and newest.set_id != newest_set.id
-            if has_lost_rest_of_set:
+            if has_lost_rest_of_set or (newest.manifest.unlogged_table_count and self._would_dump(volume, volumes)):
                 is_exposed = True
         if newest_set and newest_set.repository == policy.repository and self._can_add_redundancy(newest_set, volumes):
             is_exposed = True
@@ -393,6 +413,17 @@ class _SchedulingPass:
         if repository and repository.value.former_name:
             is_exposed = True
         return is_exposed and self._is_stack_settled(volumes)
+
+    def _would_dump(self, volume: Volume, volumes: Sequence[Volume]) -> bool:
+        """Return whether a volume's next backup is an automatic dump, and the last one was no substitute for that."""
+        has_dump_failed = bool(self._record_of(volume).dump_error) or self._has_dump_failed_test(volumes)
+        if has_dump_failed or policy_of(volume).method is not BackupMethod.AUTO:
+            return False
+        avoids_dump = policy_of_set(volumes).test is RestoreTestMode.NONE
+        return choose_method(self._state, volume, volumes, avoids_dump=avoids_dump).is_dump
+
+    def _has_dump_failed_test(self, volumes: Sequence[Volume]) -> bool:
+        return any(self._record_of(volume).unusable_dumps_of == volume.id for volume in volumes)
 
     def _can_add_redundancy(self, newest_set: BackupSet, volumes: Sequence[Volume]) -> bool:
         """Return whether a stack's newest set has less redundancy than it should, and than a new one would have."""
@@ -462,12 +493,9 @@ class _SchedulingPass:
         repository = self._require_repository(attempt)
 
         # Choose each volume's method. Avoid a dump if dumps of the volume have failed, or if no test would verify it.
-        # Only a stack's sole volume gets an automatic dump, so the first volume's record decides.
-        first_record = self._record_of(first_volume)
-        has_dump_failed_test = first_record.unusable_dumps_of == first_volume.id
         # Only the next scheduled backup tries a dump again.
-        has_dump_failed_today = attempt.is_interim and bool(first_record.dump_error)
-        has_dump_failed = request.avoids_dump or has_dump_failed_test or has_dump_failed_today
+        has_dump_failed_today = attempt.is_interim and any(self._record_of(volume).dump_error for volume in volumes)
+        has_dump_failed = request.avoids_dump or self._has_dump_failed_test(volumes) or has_dump_failed_today
         avoids_dump = has_dump_failed or policy_of_set(volumes).test is RestoreTestMode.NONE
         methods = [choose_method(state, volume, volumes, avoids_dump=avoids_dump) for volume in volumes]
         record_updates = {**attempt.record_updates, "obstacle": ""}

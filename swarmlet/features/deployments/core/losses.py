@@ -6,7 +6,7 @@ from typing import NamedTuple
 from swarmlet.features.deployments.core.timeline import RestorePoint
 from swarmlet.features.deployments.core.traffic import Examination
 from swarmlet.features.volumes.core.cluster import is_data_lost
-from swarmlet.features.volumes.protection.losses import describe_replacement_loss
+from swarmlet.features.volumes.protection.losses import describe_replacement_loss, list_unlogged_losses
 from swarmlet.model.databases import DatabaseKind, identify_image
 from swarmlet.model.deployments import DeploymentStatus, RestorePointKind, RiskKind
 from swarmlet.model.ids import ServiceId, StackName
@@ -96,6 +96,7 @@ def list_losses(
     yield Loss(kind=LossKind.WRITES, subject=stack, text=text)
     yield from _list_replacement_losses(inputs, point)
     yield from list_flaws(after, point, examinations)
+    yield from list_unlogged_losses(after, _count_unlogged_tables(after, point, examinations))
     yield from _list_uncovered_losses(stack, uncovered)
     yield from list_protection_losses(state, after)
 
@@ -144,7 +145,7 @@ def list_flaws(after: ClusterState, point: RestorePoint, examinations: Examinati
     copied_names = set() if point.kind is RestorePointKind.REPLACED else point.volumes.keys() - dumped_names
     for service in list_services(after, point.stack):
         is_copied = not copied_names.isdisjoint(list_written_volumes(after, service))
-        text = _describe_recovery(service, point, examinations.get(service.id))
+        text = _describe_recovery(after, service, point, examinations.get(service.id))
         if text and is_copied and not is_init_service(service.spec):
             yield Loss(kind=LossKind.WRITES, subject=service.id, text=text)
 
@@ -216,12 +217,38 @@ def _describe_code_flaw(point: RestorePoint) -> str:
     return ""
 
 
-def _describe_recovery(service: Service, point: RestorePoint, examination: Examination | None) -> str:
+def _count_unlogged_tables(
+    after: ClusterState, point: RestorePoint, examinations: Examinations
+) -> dict[str, int | None]:
+    """Return by volume the number of unlogged tables with rows in a restore point, or None where it is not known."""
+    findings = dict[str, Examination]()
+    for service in list_services(after, point.stack):
+        if service.id in examinations:
+            findings |= dict.fromkeys(list_written_volumes(after, service), examinations[service.id])
+
+    counts = dict[str, int | None]()
+    for name, part in point.volumes.items():
+        examination = findings.get(name, Examination(error="it is not running"))
+        if part.backup is not None:
+            counts[name] = part.backup.manifest.unlogged_table_count
+        elif part.unlogged_table_count is not None:
+            counts[name] = part.unlogged_table_count
+        elif examination.error or examination.volatile:  # a node of an older release cannot count
+            counts[name] = None
+    return counts
+
+
+def _describe_recovery(
+    after: ClusterState, service: Service, point: RestorePoint, examination: Examination | None
+) -> str:
     """Say what a server lacks when it starts on a copy of its files; empty if that is nothing."""
     name = service.spec.name
+    kind = identify_image(service.spec.template.image)
+    parts = [point.volumes[volume] for volume in list_written_volumes(after, service) if volume in point.volumes]
+    if kind is DatabaseKind.POSTGRES and all(part.unlogged_table_count == 0 for part in parts):
+        return ""
     if examination is not None and examination.volatile:
         return f"{name} recovers as after a power cut, and LOSES {', '.join(examination.volatile)}."
-    kind = identify_image(service.spec.template.image)
     # The server has been asked about its present tables, which need not be those of that time.
     if kind is DatabaseKind.POSTGRES:
         is_clean = examination is not None and not examination.error

@@ -37,6 +37,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_stack_volumes
 from swarmlet.model.volumes import (
     DEPLOY_SNAPSHOT_PREFIX,
+    DIVERGED_SNAPSHOT_PREFIX,
     POINT_SNAPSHOT_PREFIX,
     REPLACED_SNAPSHOT_PREFIX,
     SnapshotInfo,
@@ -54,6 +55,13 @@ UNSETTLED_STATUSES = (
     DeploymentStatus.SUPERSEDED,
 )
 """The statuses in which a deployment's new tasks may have begun to convert the data, and not finished."""
+SET_ASIDE_KINDS = (RestorePointKind.REPLACED, RestorePointKind.DIVERGED)
+"""The kinds of data from which the present data does not descend."""
+KINDS_BY_PREFIX = {
+    DEPLOY_SNAPSHOT_PREFIX: RestorePointKind.SNAPSHOT,
+    REPLACED_SNAPSHOT_PREFIX: RestorePointKind.REPLACED,
+    DIVERGED_SNAPSHOT_PREFIX: RestorePointKind.DIVERGED,
+}
 
 
 class SavedVolume(NamedTuple):
@@ -66,6 +74,8 @@ class SavedVolume(NamedTuple):
     backup: Backup | None = None
     may_lack_writes: bool = False
     """Whether a database has failed to write its memory to disk for the snapshot."""
+    unlogged_table_count: int | None = None
+    """The number of tables that PostgreSQL empties when it starts on this data. None until its node has counted."""
 
 
 class RestorePoint(NamedTuple):
@@ -221,7 +231,7 @@ def _list_candidates(
     candidates = []
     for point in _drop_abandoned(earlier_points, deployments, at):
         # Without a record, it is unknown whether replaced data was the stack's data at that time.
-        is_unplaced = point.has_present_code and point.kind is RestorePointKind.REPLACED
+        is_unplaced = point.has_present_code and point.kind in SET_ASIDE_KINDS
         if not point.is_mid_rollout and not is_unplaced:
             candidates.append(point)
     return candidates
@@ -439,15 +449,15 @@ def _list_unrecorded_snapshots(
     points = dict[str, RestorePoint]()
     for volume in state.volumes_of_stack(history.stack):
         for node, info in _list_reported_snapshots(inputs, volume):
-            is_replaced = info.name.startswith(REPLACED_SNAPSHOT_PREFIX)
-            is_automatic = is_replaced or info.name.startswith(DEPLOY_SNAPSHOT_PREFIX)
-            if not is_automatic or (volume.name, info.name) in recorded:
+            kind = next((kind for prefix, kind in KINDS_BY_PREFIX.items() if info.name.startswith(prefix)), None)
+            if kind is None or (volume.name, info.name) in recorded:
                 continue
             # The replaced data of one operation has a name for each volume's epoch, but one set id.
-            id_ = f"replaced-{info.set_id or f'{volume.id}-{info.epoch}'}" if is_replaced else info.name
-            kind = RestorePointKind.REPLACED if is_replaced else RestorePointKind.SNAPSHOT
+            id_ = f"{kind}-{info.set_id or f'{volume.id}-{info.epoch}'}" if kind in SET_ASIDE_KINDS else info.name
             point = points.setdefault(id_, RestorePoint(id_, history.stack, kind, info.created_at, {}, None))
             point.volumes.setdefault(volume.name, SavedVolume(info.name, node, may_lack_writes=info.may_lack_writes))
+            if kind is RestorePointKind.DIVERGED:  # each volume is dated by its own last write
+                points[id_] = point._replace(taken_at=max(point.taken_at, info.created_at))
     return [_with_code_of_its_time(point, history) for point in points.values()]
 
 

@@ -1,6 +1,7 @@
 """Routes that list a stack's restore points, and restore one in place or as a clone."""
 
 from collections.abc import Mapping
+from itertools import starmap
 from math import inf
 
 from aiohttp import web
@@ -23,6 +24,7 @@ from swarmlet.features.deployments.core.restores import ImportedStack, RestoreIn
 from swarmlet.features.deployments.core.timeline import (
     RestorePoint,
     SavedHistory,
+    SavedVolume,
     Selector,
     choose_restore_point,
     find_repository,
@@ -33,6 +35,7 @@ from swarmlet.features.deployments.endpoints import RestorePointView, RestoreRep
 from swarmlet.features.deployments.routes.rollbacks import check_clone_is_complete
 from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
 from swarmlet.features.deployments.witnesses import examine_server
+from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.access import Permission
@@ -105,6 +108,8 @@ class _Restore:
         self._saved_valid_until = inf
         self._saved_services: SavedServices | None = None
         self._examinations: losses.Examinations = {}
+        self._table_counts = dict[tuple[str, str], int | None]()
+        """By volume and snapshot, the number of unlogged tables with rows."""
 
     async def prepare(self) -> None:
         """Do what precedes the transaction: read the backup repository if necessary, and fetch the stack's images."""
@@ -116,6 +121,7 @@ class _Restore:
             self._key = await ensure_state_key(agent.consensus, agent.vault)
         self._examinations = await self._examine_servers()
         if not repository:
+            await self._count_unlogged_tables(await call.run_in_thread(self._resolve))
             return
 
         reader = SavedStackReader(call, self._stack, repository)
@@ -131,6 +137,7 @@ class _Restore:
             point = await call.run_in_thread(self._resolve)
         if isinstance(point, Deployment):
             return  # it is a repeat
+        await self._count_unlogged_tables(point)
 
         # What follows is for this very point, so a newer one must not take its place in `decide`.
         self._intent = self._intent._replace(selector=self._intent.selector._replace(id=point.id))
@@ -161,6 +168,11 @@ class _Restore:
             self._call.declare_losses([])
             return self._decide_repeat(inputs, point)
 
+        parts = {}
+        for name, part in point.volumes.items():
+            parts[name] = part._replace(unlogged_table_count=self._table_counts.get((name, part.source)))
+        point = point._replace(volumes=parts)
+
         # A dry run makes the same checks, on the state that the real request has once it has recorded the backups.
         imports = NOTHING
         if self._saved is not None and self._call.is_dry_run:
@@ -185,6 +197,18 @@ class _Restore:
         app = self._call.request.app
         examinations = await run_all(*(examine_server(app[NETWORK], task) for task in tasks.values()))
         return dict(zip(tasks, examinations, strict=True))
+
+    async def _count_unlogged_tables(self, point: RestorePoint | Deployment) -> None:
+        """Ask the nodes that have a restore point's snapshots which rows a start on them would delete."""
+        calls = self._call.agent.get(VolumeCalls)
+
+        async def count(name: str, part: SavedVolume) -> None:
+            if part.node and (stored := self._call.state.volumes.get(name)):
+                table_count = await calls.count_unlogged_tables(part.node, stored.value.ref, part.source)
+                self._table_counts[name, part.source] = table_count
+
+        if isinstance(point, RestorePoint):
+            await run_all(*starmap(count, point.volumes.items()))
 
     def _choose_repository(self, snapshot: ClusterSnapshot) -> str:
         """Return the repository whose saved cluster states the request needs; empty if it needs none."""

@@ -22,6 +22,7 @@ from swarmlet.model.quantities import format_name_list, format_size, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import (
+    DIVERGED_SNAPSHOT_PREFIX,
     CopyReport,
     CopyRole,
     OperationKind,
@@ -31,7 +32,7 @@ from swarmlet.model.volumes import (
     VolumeOperation,
 )
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.volumes.waits import immovable_reason
+from swarmlet.workloads.controllers.volumes.waits import has_backup, immovable_reason
 
 NEARLY_FULL_SHARE = 0.1
 NEARLY_FULL_BYTES = 5 << 30
@@ -103,9 +104,24 @@ def find_faults(
             f"volume {volume.name} failed over from {former} and lost up to {loss.until - loss.since:.0f} s of writes "
             f"({format_time(loss.since, 'second')} to {format_time(loss.until, 'second')})"
         )
-        advice = f"if {former} returns, 'swarmlet volume ls --snapshots' lists its data as a snapshot"
+        advice = f"if {former} returns, its data is kept as a snapshot, which 'swarmlet status' reports"
         faults.append(VolumeFault(FaultKind.WRITES_LOST, summary, advice))
     return faults
+
+
+def describe_diverged_data(inputs: ReconcileInput, volume: Volume) -> Iterator[str]:
+    """Yield a line for the data with which a former primary has returned, until a user restores or deletes it."""
+    name = volume.name
+    for node in sorted(inputs.state.nodes):
+        report = live_report(inputs, node, volume)
+        for info in report.snapshots if report else ():
+            if info.name.startswith(DIVERGED_SNAPSHOT_PREFIX) and info.name not in volume.restored_divergences:
+                yield (
+                    f"{node_name(inputs.state, node)} has returned with writes that volume {name} may lack, up to "
+                    f"{format_time(info.created_at, 'second')}. Go back to them with 'swarmlet restore --volume {name} "
+                    f"--from {info.name}', or delete them with 'swarmlet volume rm {name} --snapshot {info.name} "
+                    "--force'."
+                )
 
 
 def find_latest_operations(state: ClusterState) -> dict[VolumeId, VolumeOperation]:
@@ -217,7 +233,10 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
         condition, option = (
             (f"make sure that {node} is off and ", " --force") if is_member and is_node_away else ("", "")
         )
-        remedies.append(f"{condition}restore it with 'swarmlet restore --volume {name}{option}'")
+        if has_backup(inputs.state, volume):
+            remedies.append(f"{condition}restore it with 'swarmlet restore --volume {name} --from latest{option}'")
+        else:
+            remedies.append(f"list its saved data with 'swarmlet restore --volume {name}'")
 
     if is_node_away and inputs.state.is_rebooting(volume.node):
         yield VolumeFault(
@@ -225,7 +244,7 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
         )
     elif is_node_away:
         summary = f"volume {name} is on {node}, which {'is not up' if is_member else 'was removed'}"
-        removal_advice = f"give it up with 'swarmlet volume rm {name}' (remove its service first, or pass --force)"
+        removal_advice = f"give it up with 'swarmlet volume rm {name} --force'"
         remedies = [f"bring {node} back", *remedies] if is_member else [*remedies, removal_advice]
         if _is_being_restored(inputs.state, volume):
             remedies = ["its backup is being restored, see 'swarmlet backup ls'"]

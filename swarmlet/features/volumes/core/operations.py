@@ -15,6 +15,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import (
+    DIVERGED_SNAPSHOT_PREFIX,
     VOLUME_OPERATIONS,
     VOLUMES,
     DataLoss,
@@ -29,6 +30,7 @@ from swarmlet.model.volumes import (
 
 EPOCH_CHANGING_KINDS = (OperationKind.MOVE, OperationKind.FAILOVER, OperationKind.RESTORE)
 ERROR_CHARACTERS_MAX = 1000
+RESTORED_DIVERGENCES_MAX = 16
 CANCELLED = "it was cancelled"
 """The beginning of a cancelled operation's error."""
 
@@ -129,6 +131,9 @@ def build_success(
             # Forget the last merge of deployed files. Otherwise the next merge would assume that a service had deleted
             # the files that the restored data lacks.
             changes["delivery"] = None
+            source = operation.restore_from.names.get(volume.name, "") if operation.restore_from else ""
+            if source.startswith(DIVERGED_SNAPSHOT_PREFIX):
+                changes["restored_divergences"] = (*volume.restored_divergences, source)[-RESTORED_DIVERGENCES_MAX:]
         if losses and volume.name in losses:
             changes["last_loss"] = losses[volume.name]
         transaction = transaction.merge(state.volumes[volume.name].build_update(operation="", **changes))

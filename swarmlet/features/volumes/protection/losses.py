@@ -4,22 +4,27 @@ Replicas go with their volume, and a backup lacks the later writes. So a volume 
 node has just found it empty. Gossiped sizes may be minutes old, and never decide that.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 
 from swarmlet.features.volumes.core.cluster import is_available, is_data_lost, is_missing, node_name
 from swarmlet.features.volumes.core.retained import is_expendable_copy
+from swarmlet.features.volumes.core.retention import find_undo_names
 from swarmlet.features.volumes.protection.records import record_of, records_of
 from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
+from swarmlet.model.databases import DatabaseKind, identify_image
+from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.quantities import format_name_list, format_size, format_time
 from swarmlet.model.state import ClusterState
-from swarmlet.model.volume_claims import users_of
+from swarmlet.model.volume_claims import VolumeUsage, users_of
 from swarmlet.model.volumes import (
     CLONE_SNAPSHOT_PREFIX,
+    DEPLOY_SNAPSHOT_PREFIX,
     EXPORT_SNAPSHOT_PREFIX,
     MANAGED_CLASSES,
     CopyRole,
@@ -96,9 +101,12 @@ def describe_replacement_loss(inputs: ReconcileInput, volume: Volume) -> Loss:
         text = f"The content of volume {volume.name} on {node} is replaced, and kept only as a snapshot."
         return Loss(kind=LossKind.WRITES, subject=volume.name, text=text)
     may_return = volume.node in inputs.state.nodes and not is_missing(inputs, volume)
-    text = f"Volume {volume.name} is unavailable. Its data on {node} will not be used again, even if it returns."
+    text = f"Volume {volume.name} is unavailable, and goes on without its data on {node}."
     if may_return:
-        text += f" {node} is not responding, and its services may still be writing: make sure that it is off."
+        text += (
+            f" If {node} returns, that data is kept as a snapshot, which 'swarmlet status' reports."
+            f" {node} is not responding, and its services may still be writing: make sure that it is off."
+        )
     return Loss(kind=LossKind.WRITES, subject=volume.name, text=text, is_only_copy=may_return)
 
 
@@ -110,6 +118,28 @@ def list_restore_losses(inputs: ReconcileInput, restore: VolumeOperation, taken_
             loss = describe_replacement_loss(inputs, stored.value)
             text = f"{loss.text} It gets the data of {format_time(taken_at, 'second')}, and its tasks restart."
             yield loss.model_copy(update={"text": text})
+
+
+def list_unlogged_losses(state: ClusterState, counts: Mapping[str, int | None]) -> Iterator[Loss]:
+    """Yield the rows that PostgreSQL deletes when it starts on restored files.
+
+    `counts` has by volume the number of unlogged tables with rows in the saved data, or None if that is not known.
+    """
+    usage = VolumeUsage(state)
+    for name, count in counts.items():
+        services = usage.services_of(state.volumes[name].value) if name in state.volumes else ()
+        if count:
+            finding = "has rows in unlogged tables"
+        elif count is None and any(map(_is_postgres, services)):
+            finding = "could not be examined for unlogged tables"
+        else:
+            continue
+        text = f"The saved data of {name} {finding}. PostgreSQL EMPTIES such tables when it starts on that data."
+        yield Loss(kind=LossKind.WRITES, subject=f"the unlogged tables in {name}", text=text, is_only_copy=True)
+
+
+def _is_postgres(service: Service) -> bool:
+    return identify_image(service.spec.template.image) is DatabaseKind.POSTGRES
 
 
 def find_lost_writes_start(observed: ObservedState, volume: Volume, failover: VolumeOperation) -> float | None:
@@ -151,7 +181,15 @@ def list_retained_losses(inputs: ReconcileInput, node: NodeId) -> Iterator[Loss]
     other_nodes = [other for other in state.nodes if other != node and is_available(inputs, other)]
     for _, stored in sorted(state.volumes.items()):
         volume = stored.value
-        if earlier_data := _name_earlier_data(inputs, volume, [node], unless_on=other_nodes):
+        earlier_data = _name_earlier_data(inputs, volume, [node], unless_on=other_nodes)
+        # Like points in time, the snapshots before deployments expire by themselves.
+        if expiring_data := _select_expiring(state, volume, earlier_data):
+            text = (
+                f"The deployments of {volume.stack} that were made while {volume.name} was on {name} can no longer be "
+                f"undone with 'swarmlet restore --before'. The cluster loses {format_name_list(expiring_data)}."
+            )
+            yield Loss(kind=LossKind.SNAPSHOT, subject=f"deploy snapshots of {volume.name}", text=text)
+        if earlier_data := [data for data in earlier_data if data not in expiring_data]:
             text = f"The cluster loses the earlier data of {volume.name} on {name}: {format_name_list(earlier_data)}."
             is_lasting = not is_disposable(state, volume.stack)
             subject = f"snapshots of {volume.name}"
@@ -179,6 +217,23 @@ def list_retained_losses(inputs: ReconcileInput, node: NodeId) -> Iterator[Loss]
             yield Loss(kind=LossKind.BACKUP, subject=subject, text=text, is_only_copy=is_needed)
 
 
+def _select_expiring(state: ClusterState, volume: Volume, earlier_data: Iterable[str]) -> list[str]:
+    """Return the deploy snapshots among `_name_earlier_data`, except for those that a failed release still needs."""
+    current = state.current_deployment(volume.stack)
+    needed_names = set[str]()
+    if current is not None:
+        # A rollback of the code may be healthy, but leaves the data as the undone deployment has converted it.
+        is_code_rollback = current.value.is_rollback and not current.value.data_at
+        if is_code_rollback or current.value.status is not DeploymentStatus.HEALTHY:
+            needed_names = set(map(_name_snapshot, find_undo_names(state, volume.stack)))
+    deploy_snapshots = [data for data in earlier_data if data.startswith(_name_snapshot(DEPLOY_SNAPSHOT_PREFIX))]
+    return [data for data in deploy_snapshots if data not in needed_names]
+
+
+def _name_snapshot(name: str) -> str:
+    return f"snapshot {name}"
+
+
 def _describe_backup(state: ClusterState, volume: Volume) -> str:
     record = record_of(state, volume)
     backup = record.newest_of(volume.id) if record else None
@@ -203,7 +258,7 @@ def _name_earlier_data(
             continue
         for info in report.snapshots:
             if info not in copied_snapshots and not info.name.startswith(TEMPORARY_PREFIXES):
-                names.add(f"snapshot {info.name}")
+                names.add(_name_snapshot(info.name))
         if report.role is CopyRole.STALE and report.has_data:
             names.add(f"its content of epoch {report.epoch}")
     return sorted(names)

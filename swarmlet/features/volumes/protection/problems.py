@@ -48,6 +48,7 @@ OVERDUE_AFTER_S = 2 * 3600.0
 """The time after its scheduled start within which a backup must succeed. It covers the retries."""
 STATE_OVERDUE_AFTER_S = 900.0
 DAY_S = 24 * 3600.0
+SUSPECT = "suspect"
 
 
 class BackupProblem(NamedTuple):
@@ -66,6 +67,11 @@ class BackupProblem(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.message}: see '{self.next_command}'"
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether it is the content of a backup that is in doubt, rather than its storage."""
+        return self.kind == SUSPECT
 
     def is_about(self, stack: str, volume: str) -> bool:
         """Return whether the problem concerns a volume of a stack."""
@@ -118,8 +124,8 @@ def _describe_gaps(state: ClusterState, usage: VolumeUsage, schedule: StackSched
 
     if names := list_volumes_with_unlogged_tables(newest):
         yield (
-            f"The backups of {stack} lack the rows of PostgreSQL's unlogged tables in {format_name_list(names)}. "
-            "To include them, write 'method: postgres' under that volume's 'backup' key."
+            f"The newest backup of {stack} lacks the rows of PostgreSQL's unlogged tables in "
+            f"{format_name_list(names)}. To insist on a dump, write 'method: postgres' under that volume's 'backup'."
         )
     # Whoever writes a `backup` key expects all of the stack's data to be covered.
     if declares_policy(volumes) and (paths := list(describe_foreign_data(state, usage, stack))):
@@ -229,7 +235,7 @@ def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume)
         ("check", "its backups could not be checked", record.check_error),
         ("backup", "its last backup failed", record.error),
         ("copy", "its newest backup lacks a copy", copy_error),
-        ("suspect", "its newest backup is suspect", warning),
+        (SUSPECT, "its newest backup is suspect", warning),
         ("test-failed", "its test restore failed", "" if is_inconclusive else test_error),
         ("test-inconclusive", "its test restore was not completed", test_error if is_inconclusive else ""),
         ("prune", "its expired backups were not deleted", record.prune_error),

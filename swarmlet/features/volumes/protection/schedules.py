@@ -4,7 +4,7 @@ Once the repository `default` exists, every stack with data is, except for the c
 leader creates it, unless automatic backups are turned off.
 
 A stack without a declared schedule gets a backup each day, to which its `keep` and its tests apply, and an interim one
-each hour in between.
+each hour in between. While its data is young, the interim ones come sooner.
 """
 
 from collections.abc import Iterable, Iterator
@@ -28,6 +28,8 @@ from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeOptions
 
 DEFAULT_POLICY = BackupPolicy()
 INTERIM_INTERVAL_S = 3600.0
+YOUNG_INTERVAL_MIN_S = 300.0
+"""The shortest time between two interim backups. It also bounds their number until the daily backup prunes them."""
 BUSY_SHARE_MAX = 0.25
 """Interim backups are spaced so that a stack's backups run for at most this fraction of the time."""
 HOURLY_PAUSE_MAX_S = 2.0
@@ -68,6 +70,8 @@ def merge_policies(volume_options: Iterable[VolumeOptions]) -> BackupPolicy:
         for name, value in options.backup or ():
             if name in STACK_SETTINGS and value != getattr(DEFAULT_POLICY, name):
                 settings.setdefault(name, value)
+        if options.backup and options.backup.has_test_interval:
+            settings.setdefault("test_interval_s", options.backup.test_interval_s)
     if settings["is_hourly"]:
         settings.setdefault("test_interval_s", DAILY_TEST_INTERVAL_S)
     return DEFAULT_POLICY.model_copy(update=settings)
@@ -137,14 +141,15 @@ def find_schedules(state: ClusterState, usage: VolumeUsage | None = None) -> dic
     return {schedule.stack: schedule for schedule in schedules if is_scheduled(state, schedule)}
 
 
-def find_interim_interval_s(state: ClusterState, schedule: StackSchedule) -> float:
+def find_interim_interval_s(state: ClusterState, schedule: StackSchedule, data_age_s: float = inf) -> float:
     """Return the time from the start of a stack's backup to its next interim one; infinity if it gets none.
 
-    It is an hour, unless that would disturb the services.
+    It is the age that the data had at that start, within five minutes and an hour. So the intervals double after a
+    volume is created, restored or imported, when users fill it. It is longer if it would disturb the services.
     """
     if not schedule.policy.is_hourly or state.active_feature_level < HOURLY_LEVEL:
         return inf
-    intervals_s = [INTERIM_INTERVAL_S]
+    intervals_s = [min(max(data_age_s, YOUNG_INTERVAL_MIN_S), INTERIM_INTERVAL_S)]
     for volume in schedule.volumes:
         record = record_of(state, volume)
         if record and (newest := record.newest_of(volume.id)):

@@ -31,6 +31,7 @@ from swarmlet.features.volumes.protection.losses import (
     describe_snapshot_loss,
     list_failover_losses,
     list_restore_losses,
+    list_unlogged_losses,
 )
 from swarmlet.features.volumes.schema import (
     VolumeCreateRequest,
@@ -176,6 +177,11 @@ async def restore_volume(call: Call[VolumeRestoreRequest]) -> VolumeOperationVie
     """
     request = call.body
     volume, holder = await locate_snapshot(call, request.snapshot)
+    present = call.agent.take_snapshot().reconcile_input
+    table_counts = {}
+    for name, snapshot in builders.find_snapshot_set(present, volume, request.snapshot, holder).items():
+        ref = builders.require_volume(present.state, name).ref
+        table_counts[name] = await call.agent.get(VolumeCalls).count_unlogged_tables(holder, ref, snapshot)
 
     def build(inputs: ReconcileInput) -> NewOperation:
         snapshots = builders.list_snapshots_and_points(live_report(inputs, holder, volume))
@@ -189,7 +195,9 @@ async def restore_volume(call: Call[VolumeRestoreRequest]) -> VolumeOperationVie
         node = resolve_node(inputs, request.node)
         # Data on a node that is away is an only copy, which `declare_losses` gives up only by force.
         restore = builders.build_snapshot_restore(inputs, volume.name, request.snapshot, node, force=True)
-        call.declare_losses(list_restore_losses(inputs, restore.operation, taken_at), is_forced=request.force)
+        losses = list(list_restore_losses(inputs, restore.operation, taken_at))
+        losses += list_unlogged_losses(inputs.state, table_counts)
+        call.declare_losses(losses, is_forced=request.force)
         return restore
 
     return await start_operation(call, build)

@@ -160,6 +160,16 @@ class Disk:
         """Return whether a tree has no file or directory."""
         return await self.helper.run("is-empty", tree=self.locate(volume, tree)) == "true"
 
+    async def find_last_write(self, marker: Marker) -> float:
+        """Return the Unix time of the last change to a copy's live data, or the present if that cannot be read."""
+        # Host clock: it has also dated the files.
+        now = time.time()
+        if data := marker.find(TreeKind.DATA):
+            with suppress(StorageError), self.using(data):
+                tree = self.locate(marker.id, data)
+                return float(await self.helper.run("find-last-write", timeout_s=JOB_TIMEOUT_S, tree=tree, now=now))
+        return now
+
     def directory_for(self, *, is_btrfs: bool) -> Path:
         """Return a directory on the file system that holds one kind of tree."""
         return self.directory / POOL_NAME if is_btrfs else self.directory

@@ -18,7 +18,7 @@ from pydantic import Field
 from swarmlet.features.volumes.storage.errors import CopyMismatch, CopyMissing
 from swarmlet.model.frozen import FieldOf, FrozenModel
 from swarmlet.model.ids import VolumeId
-from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, CopyRole, VolumeRef
+from swarmlet.model.volumes import DIVERGED_SNAPSHOT_PREFIX, REPLACED_SNAPSHOT_PREFIX, CopyRole, VolumeRef
 
 SYNC_SNAPSHOTS_KEPT = 2
 """The older of the two is the base of the next transfer if the acknowledgement of the newer one was lost."""
@@ -168,6 +168,11 @@ class Marker(FrozenModel):
             name = f"{name}-{tree.directory}"
         return self.with_tree(tree, kind=TreeKind.SNAPSHOT, name=name, created_at=now, set_id=set_id)
 
+    def with_diverged_data(self, written_at: float, set_id: str = "") -> Self:
+        """Turn the live data of a former primary, if any, into a snapshot that is dated by its last write."""
+        name = f"{DIVERGED_SNAPSHOT_PREFIX}{self.epoch}"
+        return self.with_snapshot_of(self.find(TreeKind.DATA), name, written_at, set_id)
+
     def with_primary(self, ref: VolumeRef, tree: Tree, now: float) -> Self:
         """Make a complete tree the live data of a new epoch, and keep the previous data as a snapshot."""
         if ref.epoch <= self.epoch:
@@ -191,16 +196,16 @@ class Marker(FrozenModel):
         if self.role is CopyRole.PRIMARY or ref.epoch < self.epoch or has_data_of_same_epoch:
             raise self.mismatch(ref)
 
-    def with_replica(self, ref: VolumeRef, tree: Tree, now: float, group_snapshot_name: str = "") -> Self:
+    def with_replica(self, ref: VolumeRef, tree: Tree, written_at: float, group_snapshot_name: str = "") -> Self:
         """Record a received snapshot as the replica, and keep the data of a former primary as a snapshot.
 
         Old sync snapshots become trash, except for `group_snapshot_name`. That is the newest snapshot that all volumes
-        of the placement group have, which a failover would promote.
+        of the placement group have, which a failover would promote. `written_at` dates the former primary's data.
         """
         self.check_accepts_replica(ref)
         same_name = [other for other in self.sync_snapshots if other.name == tree.name]
         marker = self.without(*same_name)
-        marker = marker.with_snapshot_of(self.find(TreeKind.DATA), f"diverged-epoch-{self.epoch}", now)
+        marker = marker.with_diverged_data(written_at)
         marker = marker.with_completed(tree).changed(epoch=ref.epoch, role=CopyRole.REPLICA, acknowledged={})
         outdated = [old for old in marker.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT] if old.name != group_snapshot_name]
         return marker.without(*outdated)

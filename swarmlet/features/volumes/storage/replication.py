@@ -11,7 +11,6 @@ A named snapshot is sent as its difference from a sync snapshot that both sides 
 """
 
 import secrets
-import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -164,6 +163,7 @@ class Replicator:
         marker = await self._disk.read(ref.id)
         marker.check_accepts_replica(ref)
         snapshots = await link.keep_alive(self._prepare_to_receive(ref.id, marker))
+        written_at = await link.keep_alive(self._disk.find_last_write(marker))
         with self._disk.using(*snapshots):
             # Listing no snapshots makes the primary send a full copy.
             names = () if ref.id in self._needs_full_copy else tuple(tree.name for tree in snapshots)
@@ -173,7 +173,7 @@ class Replicator:
                 raise TransferFailed(f"the other node offered a snapshot that does not fit volume {ref.name}")
             # Equal names mean that this node has the snapshot already, so no data follows.
             if offer.name != offer.parent:
-                await self._receive_snapshot(ref, link, offer, group_snapshot_name, progress)
+                await self._receive_snapshot(ref, link, offer, group_snapshot_name, written_at, progress)
         await link.send(Status(is_complete=True))
         return offer.name
 
@@ -228,14 +228,19 @@ class Replicator:
         return existing
 
     async def _receive_snapshot(
-        self, ref: VolumeRef, link: Link, offer: SyncOffer, group_snapshot_name: str, progress: Progress
+        self,
+        ref: VolumeRef,
+        link: Link,
+        offer: SyncOffer,
+        group_snapshot_name: str,
+        written_at: float,
+        progress: Progress,
     ) -> None:
-        """Receive a sync snapshot, and record it as the volume's replica."""
+        """Receive a sync snapshot, and record it as the volume's replica. `written_at` dates replaced data."""
         tree = new_tree(TreeKind.SYNC, is_btrfs=True, **offer.model_dump(exclude={"parent"}))
 
         def record(marker: Marker) -> Marker:
-            # Host clock: snapshots expire by it, also on a node that is cut off.
-            return marker.with_replica(ref, tree, time.time(), group_snapshot_name)
+            return marker.with_replica(ref, tree, written_at, group_snapshot_name)
 
         try:
             await self._receive_tree(ref, link, tree, record, progress)

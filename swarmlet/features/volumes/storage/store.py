@@ -579,6 +579,12 @@ class VolumeStore:
             request = {"tree": self._disk.locate(ref.id, tree), "exclusions": list(exclusions)}
             return Manifest.model_validate_json(await self.helper.run("manifest", timeout_s=JOB_TIMEOUT_S, **request))
 
+    async def count_unlogged_tables(self, ref: VolumeRef, snapshot: str) -> int:
+        """Return the number of PostgreSQL's tables whose rows a start on a snapshot would delete."""
+        async with self._open_for_reading(ref, snapshot) as tree:
+            location = self._disk.locate(ref.id, tree)
+            return int(await self.helper.run("count-unlogged-tables", timeout_s=JOB_TIMEOUT_S, tree=location))
+
     async def restore_holes(self, volume: VolumeId, operation: str) -> None:
         """Make the large files of an incoming copy sparse, where they have blocks of zeros."""
         async with self._fill_incoming(volume, operation) as tree:
@@ -707,16 +713,14 @@ class VolumeStore:
 
     async def _retire_stale_data(self, ref: VolumeRef, *, keeps_data: bool, set_id: str = "") -> None:
         """Turn live data of an epoch before `ref`'s into a snapshot, or delete it unless `keeps_data` is set."""
+        written_at = await self._disk.find_last_write(await self._disk.read(ref.id)) if keeps_data else 0.0
 
         def retire(marker: Marker) -> Marker:
             data = marker.find(TreeKind.DATA)
             if data is None or marker.epoch >= ref.epoch:
                 return marker
             marker = marker.changed(role=CopyRole.STALE)
-            if keeps_data:
-                # Host clock: a node expires its snapshots by its own clock, even while it is cut off.
-                return marker.with_snapshot_of(data, f"diverged-epoch-{marker.epoch}", time.time(), set_id)
-            return marker.without(data)
+            return marker.with_diverged_data(written_at, set_id) if keeps_data else marker.without(data)
 
         await self._disk.update(ref.id, retire)
         await self._disk.empty_trash(ref.id)

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_name_list
@@ -165,13 +166,12 @@ def _next_step(view: ClusterView, volumes: Sequence[Volume]) -> str:
     volume = volumes[0]
     node = view.nodes.get(volume.node)
     if node is None:
-        return _describe_last_resorts(volume, is_member=False)  # the node was removed from the cluster
+        return _describe_last_resorts(view.state, volume, is_member=False)  # the node was removed from the cluster
     if node.node.reboot_step.refuses_tasks:
         return "wait until it has rebooted"
     if not node.is_alive:
-        return (
-            f"bring the node back; only if its host is gone for good, {_describe_last_resorts(volume, is_member=True)}"
-        )
+        last_resorts = _describe_last_resorts(view.state, volume, is_member=True)
+        return f"bring the node back; only if its host is gone for good, {last_resorts}"
 
     node_name = view.node_name(volume.node)
     if node.node.cordoned:
@@ -183,13 +183,22 @@ def _next_step(view: ClusterView, volumes: Sequence[Volume]) -> str:
     return f"{step}, or move the data with 'swarmlet volume move {volume.name}'"
 
 
-def _describe_last_resorts(volume: Volume, *, is_member: bool) -> str:
+def has_backup(state: ClusterState, volume: Volume) -> bool:
+    """Return whether a volume has a backup of its own, which `--from latest` restores."""
+    stored = state.tables[VOLUME_BACKUPS].objects.get(volume.name)
+    return stored is not None and stored.value.newest_of(volume.id) is not None
+
+
+def _describe_last_resorts(state: ClusterState, volume: Volume, *, is_member: bool) -> str:
     """List the ways to go on without a volume's node, starting with the least loss of data."""
     options = []
     if volume.volume_class in MANAGED_CLASSES:
         if volume.replica_nodes:
             options.append(f"run 'swarmlet volume promote {volume.name}'")
         force = " --force" if is_member else ""  # a member may only be cut off
-        options.append(f"restore a backup with 'swarmlet restore --volume {volume.name} --from ID{force}'")
-    options.append(f"give up the data with 'swarmlet volume rm {volume.name}' (remove the service, or pass --force)")
+        if has_backup(state, volume):
+            options.append(f"restore it with 'swarmlet restore --volume {volume.name} --from latest{force}'")
+            return ", or ".join(options)
+        options.append(f"list its saved data with 'swarmlet restore --volume {volume.name}'")
+    options.append(f"give up the data with 'swarmlet volume rm {volume.name} --force'")
     return ", or ".join(options)

@@ -2,6 +2,7 @@
 
 import gzip
 import itertools
+import os
 import shutil
 import stat
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
@@ -199,3 +200,27 @@ async def test_every_step_can_be_repeated_after_a_crash_at_any_marker_write(
     assert len((await copy_of(store)).snapshots) == 2
     await repeat(lambda: store.delete(ID))
     assert await store.list_copies() == {}
+
+
+async def test_diverged_data_is_dated_by_its_last_write(store: VolumeStore) -> None:
+    path = await create(store, rows=b"lost", old=b"", skewed=b"")
+    for name, written_at in (("rows", 2000), ("old", 1000), ("skewed", 2**33), (".", 1500)):
+        os.utime(path / name, (written_at, written_at))
+    await store.seal(FIRST)
+
+    await store.keep_stale_data(SECOND)
+
+    (snapshot,) = (await copy_of(store)).snapshots
+    assert (snapshot.name, snapshot.created_at) == ("diverged-epoch-1", 2000)
+
+
+async def test_unlogged_tables_are_counted_in_a_snapshot(store: VolumeStore) -> None:
+    path = await create(store)
+    (path / "base/5").mkdir(parents=True)
+    for name, content in (("postmaster.pid", b"1"), ("base/5/16384", b"rows"), ("base/5/16384_init", b"")):
+        (path / name).write_bytes(content)
+    await store.take_snapshots([FIRST], SnapshotRequest("running"))
+    (path / "postmaster.pid").unlink()
+    await store.take_snapshots([FIRST], SnapshotRequest("stopped"))
+
+    assert [await store.count_unlogged_tables(FIRST, name) for name in ("running", "stopped")] == [1, 0]

@@ -52,7 +52,7 @@ def test_replica_waits_indefinitely_for_its_lost_node_across_leader_changes(moun
 
     message = lose(cluster)
     assert "is on n2 (is down): bring the node back; only if its host is gone for good, " in message
-    assert f"give up the data with 'swarmlet volume rm {min(cluster.state.volumes)}'" in message
+    assert f"give up the data with 'swarmlet volume rm {min(cluster.state.volumes)} --force'" in message
     cluster.now += 7 * 86_400
     cluster._passes = IncrementalReconciler()
     cluster.forget_statuses()
@@ -81,7 +81,7 @@ def test_a_volume_outlives_its_node_until_it_is_removed_and_the_old_copy_is_neve
     lose(cluster)
 
     assert cluster.commit(nodes.build_node_deletion(cluster.state, "n2"))
-    assert "(was removed from the cluster): restore a backup with 'swarmlet restore --volume web_data" in problem(
+    assert "(was removed from the cluster): list its saved data with 'swarmlet restore --volume web_data" in problem(
         cluster
     )
     assert (where(cluster), volume(cluster)) == ([], before)

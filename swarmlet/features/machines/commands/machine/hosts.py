@@ -187,7 +187,7 @@ def remove(
     """Drain a node, uninstall swarmlet from its host over SSH, and remove it from the cluster.
 
     A pool's node has its server deleted instead. Any other host without an SSH destination is left as it is. Refuses
-    if the host has the only copy of data that a drain cannot move, such as snapshots.
+    if the host has the only copy of data that a drain cannot move, such as a snapshot that you have named.
 
     If the command is interrupted, run it again.
     """
@@ -201,7 +201,7 @@ def remove(
         removal = remove_machine(node, logins, yes)
 
     removal.node.lost = removal.losses
-    print_result(removal.node, f"dry run: {removal.plan}" if dry_run else f"{removal.node.name}: {removal.outcome}")
+    print_result(removal.node, f"dry run: {removal.plan}" if dry_run else removal.describe_result())
 
 
 def _check_settings(settings: list[str] | None, *, allows_cluster_settings: bool = False) -> list[str]:

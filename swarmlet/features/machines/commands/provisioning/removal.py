@@ -33,10 +33,11 @@ from swarmlet.features.nodes.endpoints import (
     GET_VOTERS,
     REMOVE_NODE,
     SET_NODE_ROLE,
+    VOTERS_SUBJECT,
     NodeRemovalQuery,
 )
 from swarmlet.features.nodes.schema.cluster import NodeChange, RoleChange
-from swarmlet.model.losses import Loss
+from swarmlet.model.losses import Loss, LossKind
 
 CLEANUP_WAIT_S = 30.0
 
@@ -56,6 +57,10 @@ class Removal(NamedTuple):
     losses: list[Loss]
     plan: str
     outcome: str
+
+    def describe_result(self) -> list[str]:
+        """Return the lines that report the finished removal."""
+        return [f"{self.node.name}: {self.outcome}", *_describe_voters(self.losses)]
 
 
 def remove_machine(name: str, logins: Logins, yes: bool) -> Removal:
@@ -79,6 +84,10 @@ def remove_machine(name: str, logins: Logins, yes: bool) -> Removal:
     return Removal(node, losses, _describe_plan(node, "leave its host as it is"), outcome)
 
 
+def _describe_voters(losses: Sequence[Loss]) -> list[str]:
+    return [loss.text for loss in losses if loss.subject == VOTERS_SUBJECT]
+
+
 def _describe_plan(node: NodeView, host_action: str) -> str:
     volume_moves = "".join(f", move volume {name}" for name in node.data)
     return f"drain {node.name}{volume_moves}, {host_action} and remove the node"
@@ -93,6 +102,7 @@ def evict_node(client: ApiClient, name: str, logins: Logins, yes: bool) -> None:
     question = f"Remove {name} at once{', and uninstall swarmlet from it' if uninstalls else ''}?"
     reply = destroy(client, Destruction(REMOVE_NODE, name), question, yes=yes, force=True)
     lines = [f"{name}: removed; its certificate and its join token are revoked", *reply.warnings]
+    lines += _describe_voters(reply.lost)
     if uninstalls:
         _forget_address(node.ssh)
         try:
@@ -129,7 +139,8 @@ def _confirm_drained_removal(client: ApiClient, node: NodeView, question: str, y
 def _advise_removal(node: NodeView, losses: Sequence[Loss], drain_losses: Sequence[Loss]) -> str:
     """Return how to remove a node that has only copies, with the least loss."""
     forced_removal = f"swarmlet machine rm --force {node.name}"
-    if node.status == "down":
+    # The node's record says `down` only some time after it has stopped answering.
+    if node.status in ("down", "left") or node.liveness != "alive":
         return f"Bring it back, or restore its volumes as 'swarmlet status' says and then run '{forced_removal}'."
     if node.drain and not (node.drain.left or node.drain.moving_volumes or node.drain.moving_blobs):
         return f"To give that up, run '{forced_removal}'."
@@ -183,9 +194,7 @@ def _uninstall_machine(client: ApiClient, node: NodeView, logins: Logins, yes: b
 def _remove_stopped_node(client: ApiClient, node: NodeView, yes: bool) -> list[Loss]:
     """Remove a node whose agent does not run, so that no drain can move its data."""
     losses = client.plan(FORGET_NODE, node.id, consent=LossQuery(force=True)).lost
-    _refuse_only_copies(
-        node, losses, f"Start the node, or give that up with 'swarmlet machine rm --force {node.name}'."
-    )
+    _refuse_only_copies(node, losses, _advise_removal(node, losses, ()))
     confirm_losses(losses, f"Permanently remove the node {node.name} from the cluster?", yes=yes, force=False)
     if not DRY_RUN.get():
         for warning in client.call(FORGET_NODE, node.id).warnings:
@@ -224,7 +233,7 @@ def _connect_to_another_voter(client: ApiClient, node: NodeView) -> ApiClient:
 
 
 def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None:
-    """Move all tasks and data off a node. If some data cannot move, end the drain and raise `ActionFailed`."""
+    """Move all tasks and data off a node. If some data cannot move, end the drain and raise `DataOnNode`."""
     client.call(DRAIN_NODE, node.id)
 
     # Some volumes are known at once to be unable to move. Other obstacles show only during or after the drain.
@@ -232,14 +241,15 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
     losses = []
     if drain:
         for name, reason in drain.staying_volumes.items():
-            losses.append(f"volume {name} cannot move ({reason})")
+            losses.append(_describe_staying_data(LossKind.VOLUME, name, f"Volume {name} cannot move ({reason})."))
     if not losses:
         try:
             wait_until_drained(client, node.name, timeout_s=None, deadline_s=None, progress=progress)
         except ActionFailed as error:
             if error.kind != "DataOnNode":
                 raise
-            losses = ["some of its tasks have data that cannot move"]
+            text = f"Some tasks on {node.name} have data that cannot move."
+            losses = [_describe_staying_data(LossKind.FILES, f"the tasks on {node.name}", text)]
         losses = losses or _list_only_copies(client, node)
 
     if losses:
@@ -249,25 +259,34 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
             client.call(CHANGE_NODE, node.id, body=NodeChange(cordoned=False))
             if node.cordoned:
                 client.call(CHANGE_NODE, node.id, body=NodeChange(cordoned=True))
-        remedy = "let its services run on another node, or give it up with 'swarmlet volume rm' or 'swarmlet image rm'"
-        raise ActionFailed("DataOnNode", f"{node.name} stays, or data would be lost: {'; '.join(losses)}: {remedy}")
+        remedy = "Let its services run on another node, or give it up with 'swarmlet volume rm' or 'swarmlet image rm'."
+        _refuse_only_copies(node, losses, remedy)
 
 
-def _list_only_copies(client: ApiClient, node: NodeView) -> list[str]:
-    """Describe the data that removing the drained node would lose."""
+def _describe_staying_data(kind: LossKind, subject: str, text: str) -> Loss:
+    return Loss(kind=kind, subject=subject, text=text, is_only_copy=True)
+
+
+def _list_only_copies(client: ApiClient, node: NodeView) -> list[Loss]:
+    """Return the only copies that removing the drained node would lose."""
     drained = client.latest.call(GET_NODE, node.id)
-    if drained.data or drained.last_blob_copies:
-        return [f"it still holds {', '.join(drained.data) or 'the only copy of a pushed image'}"]
-    texts = list[str]()
+    losses = []
+    for name in drained.data:
+        losses.append(_describe_staying_data(LossKind.VOLUME, name, f"Volume {name} is still on {node.name}."))
+    if drained.last_blob_copies:
+        text = f"Only {node.name} has some of the pushed images."
+        losses.append(_describe_staying_data(LossKind.IMAGE, f"images on {node.name}", text))
+    if losses:
+        return losses
     plan = partial(
         client.plan, REMOVE_NODE, node.id, query=NodeRemovalQuery(after_drain=True), consent=LossQuery(force=True)
     )
     # The node reports the old copy of a moved volume until it has deleted it.
     for view in poll_until_timeout(plan, CLEANUP_WAIT_S, ProgressPrinter()):
-        texts = [loss.text for loss in view.lost if loss.is_only_copy]
-        if not texts:
+        losses = [loss for loss in view.lost if loss.is_only_copy]
+        if not losses:
             break
-    return texts
+    return losses
 
 
 def _demote(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None:

@@ -71,6 +71,20 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
     }
 
 
+def count_unlogged_tables(root: Path) -> int:
+    """Return the `unlogged_table_count` of a tree that does not change, without reading any file."""
+    count = 0
+    for path, status in walk_tree(root, is_live=False):
+        count += stat.S_ISREG(status.st_mode) and _marks_unlogged_rows(path, status)
+    return count
+
+
+def find_last_write(root: Path, now: float) -> float:
+    """Return the Unix time of the last change to a tree. A file that claims a time after `now` is ignored."""
+    times = (status.st_mtime for _path, status in walk_tree(root, is_live=True))
+    return max((time for time in times if time <= now), default=now)
+
+
 def _marks_unlogged_rows(path: bytes, status: os.stat_result) -> bool:
     """Return whether a file marks a table that has pages, and that PostgreSQL would empty at its next start."""
     match = INIT_FORK_PATTERN.fullmatch(path)

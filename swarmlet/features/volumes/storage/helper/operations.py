@@ -55,7 +55,12 @@ from swarmlet.features.volumes.storage.helper.linux import (
     run,
     sync_file_system,
 )
-from swarmlet.features.volumes.storage.helper.manifest import compute_manifest, restore_holes
+from swarmlet.features.volumes.storage.helper.manifest import (
+    compute_manifest,
+    count_unlogged_tables,
+    find_last_write,
+    restore_holes,
+)
 from swarmlet.features.volumes.storage.helper.merge import UNFINISHED_FILL_NAME, Merge, Step
 from swarmlet.features.volumes.storage.helper.mirror import Mirror
 from swarmlet.features.volumes.storage.helper.pool import mount_pool
@@ -156,6 +161,16 @@ def _digest(directory: Path, tree: str, is_final: bool, syncs: bool) -> str:
         if wait_status != 0:
             raise Refused("the copy could not be written to disk")
     return digest
+
+
+def _count_unlogged_tables(directory: Path, tree: str) -> str:
+    _enter_tree(directory, tree, is_writable=False)
+    return str(count_unlogged_tables(Path(DATA)))
+
+
+def _find_last_write(directory: Path, tree: str, now: float) -> str:
+    _enter_tree(directory, tree, is_writable=False)
+    return str(find_last_write(Path(DATA), now))
 
 
 def _compute_manifest(directory: Path, tree: str, exclusions: list[str]) -> str:
@@ -482,6 +497,8 @@ OPERATIONS: dict[str, Callable[..., str | None]] = {
     "mirror": _mirror,
     "sync": _sync,
     "digest": _digest,
+    "count-unlogged-tables": _count_unlogged_tables,
+    "find-last-write": _find_last_write,
     "manifest": _compute_manifest,
     "inspect": _inspect,
     "restore-holes": _restore_holes,
