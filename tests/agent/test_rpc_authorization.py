@@ -117,6 +117,7 @@ REVIEWED = {
     "volume.capture-set": (DuplexRpc, MEMBER),
     "volume.delete-snapshot": (Rpc, VOTER),
     "volume.check-empty": (Rpc, VOTER),
+    "volume.count-unlogged-tables": (Rpc, VOTER),
     "volume.estimate-snapshot": (Rpc, VOTER),
     "volume.read-database-version": (Rpc, VOTER),
     "volume.export": (StreamRpc, VOTER),

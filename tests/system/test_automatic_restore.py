@@ -58,7 +58,9 @@ def test_failed_migration_is_undone_unless_that_would_empty_a_table(
     if has_unlogged_rows:
         assert counts == "0|1" and OFFER in output(failed), output(failed)
         assert "the unlogged table postgres.carts" in output(failed)
-        assert "postgres.carts" in output(shop.cli("restore", "shop", "--before", "2", "--dry-run"))
+        refused = shop.cli("restore", "shop", "--before", "2", "--dry-run", check=False)
+        assert refused.returncode and "postgres.carts" in output(refused), output(refused)
+        assert "has rows in unlogged tables" in output(refused)
     else:
         assert counts == "1|0" and RESTORED in output(failed), failed.stderr[-1000:]
 

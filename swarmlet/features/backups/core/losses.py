@@ -54,9 +54,9 @@ def list_backup_restore_losses(
     yield from list_restore_losses(inputs, restore, backup.created_at)
     restored_names = {ref.name for ref in restore.volumes}
     table_counts = {}
-    for name, member in find_set(inputs.state, record.stack, backup.set_id).items():
+    for name, part in find_set(inputs.state, record.stack, backup.set_id).items():
         if name in restored_names:
-            table_counts[name] = member.manifest.unlogged_table_count
+            table_counts[name] = part.manifest.unlogged_table_count
     yield from list_unlogged_losses(inputs.state, table_counts)
     if backup.doubt:
         text = f"Backup {backup.set_id} is suspect: {backup.doubt.rstrip('.')}."
