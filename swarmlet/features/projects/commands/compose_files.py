@@ -188,11 +188,9 @@ def read_compose_files(
         return ComposeProject(stack, inputs)
 
     parsed = check_stack(stack, inputs)  # parsing makes the lookups load the variables and files that the stack needs
-    # A CI system passes a secret that it lacks as an empty variable, so that does not say that empty is meant.
-    needed_names = {variable.name for variable in parsed.variable_use.absent if variable.is_plain or variable.default}
-    kept = {name: value for name, value in environment.items() if value or name not in needed_names}
-    if len(kept) < len(environment):
-        return read_compose_files(paths, profiles, kept, stack, is_commit=is_commit, fetch_stored=fetch_stored)
+    while all_variables.drop_empty(parsed.variable_use.absent):
+        inputs = replace(inputs, variables=CachingLookup(all_variables.find))
+        parsed = check_stack(stack, inputs)
     if any(use.service and os.path.normpath(use.path) == ".env" for use in parsed.variable_use.env_files):
         all_variables.note_env_file()
     own_variables = {name: bool(all_variables.find(name)) for name in _list_client_variables(parsed)}

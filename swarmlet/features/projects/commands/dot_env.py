@@ -12,6 +12,7 @@ from pathlib import Path
 from swarmlet._util import strict_paths
 from swarmlet._util.text_files import UnreadableFile, read_exact_text
 from swarmlet.compose import ComposeError, EnvValue, evaluate_env_file
+from swarmlet.compose.parse_context import AbsentVariable
 from swarmlet.errors import SwarmletError
 from swarmlet.features.projects.commands.origins import list_tracked_paths
 
@@ -55,6 +56,19 @@ class ProjectVariables:
         self._used_names.add(name)
         line = self._lines.get(name)
         return self._environment.get(name, self.stored.get(name, line.value if line else None))
+
+    def drop_empty(self, references: Iterable[AbsentVariable]) -> bool:
+        """Unset the shell's empty variables for which the files need a value, and return whether there were any.
+
+        A CI system passes a secret that it lacks like that. Only the parsed files tell where empty is a value, as in
+        `${NAME:-}`, and they must be parsed again afterwards.
+        """
+        needed_names = {reference.name for reference in references if reference.is_plain or reference.default}
+        empty_names = {name for name in needed_names if self._environment.get(name) == ""}
+        if empty_names:
+            self._environment = {name: value for name, value in self._environment.items() if name not in empty_names}
+            vars(self).pop("_lines", None)  # the cached lines may refer to them
+        return bool(empty_names)
 
     def note_env_file(self) -> None:
         """Take note that a service gets all of `.env`, whose lines must then agree with the stored variables."""

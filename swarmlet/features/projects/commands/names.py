@@ -12,11 +12,15 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from http import HTTPStatus
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import typer
 
 from swarmlet.cli.options import CONTEXT
 from swarmlet.errors import ActionFailed, SwarmletError
+
+if TYPE_CHECKING:
+    from swarmlet.features.projects.commands.compose_files import ComposeProject
 
 _UNRESOLVED: ContextVar[tuple[str, ...]] = ContextVar("names without a stack", default=())
 _LITERAL_NAME = re.compile(r"(\w.*)\.")
@@ -32,12 +36,17 @@ def may_be_project() -> bool:
 
 def find_project() -> str | None:
     """Return the name under which `swarmlet deploy` would deploy the current directory, or None if it would not."""
+    project = _read_project()
+    return project.stack if project else None
+
+
+def _read_project() -> "ComposeProject | None":
     if not may_be_project():
         return None  # importing the Compose parser would double the run time of most commands
     from swarmlet.features.projects.commands.compose_files import find_default_compose_files, read_compose_files
 
     try:
-        return read_compose_files(find_default_compose_files(), is_name_enough=True).stack
+        return read_compose_files(find_default_compose_files(), is_name_enough=True)
     except (SwarmletError, typer.BadParameter):
         return None
 
@@ -103,7 +112,11 @@ def resolve_target(context: typer.Context, name: str | None) -> str | None:
 
 def require_project(remedy: str = "name a stack") -> str:
     """Return the stack for a command that was given none. `remedy` says how else to choose one."""
-    if (project := find_project()) is None:
+    return _require_files(remedy).stack
+
+
+def _require_files(remedy: str) -> "ComposeProject":
+    if (project := _read_project()) is None:
         raise typer.BadParameter(f"{remedy}, or run this command in a directory with a valid compose.yaml")
     return project
 
@@ -115,11 +128,9 @@ def require_own_project(remedy: str = "name a stack") -> str:
         ActionFailed: If the stack of that name has none of this directory's services, and so is another project's.
     """
     from swarmlet.compose import check_stack
-    from swarmlet.features.projects.commands.compose_files import find_default_compose_files, read_compose_files
 
-    project = require_project(remedy)
+    project, inputs = _require_files(remedy)
     deployed = {service.partition(".")[2] for service in _list_services() if service.startswith(f"{project}.")}
-    inputs = read_compose_files(find_default_compose_files(), is_name_enough=True).given
     declared = check_stack(project, inputs).parsed_services
     if deployed and declared and deployed.isdisjoint(declared):
         cause = f"the stack {project} has none of this directory's services, so it may belong to another project"
