@@ -63,6 +63,8 @@ class AbsentVariable:
     is_unset: bool = False
     service: str = ""
     """Empty for a reference outside the services."""
+    key: str = field(default="", repr=False)
+    """For a reference in a Compose file, the key of its value, also if that is a list item `KEY=value`."""
 
     @property
     def is_blank(self) -> bool:

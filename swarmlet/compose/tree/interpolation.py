@@ -66,9 +66,9 @@ class Absence(Struct, frozen=True):
     is_plain: bool
     is_unset: bool
 
-    def locate(self, place: SourceLocation) -> AbsentVariable:
+    def locate(self, place: SourceLocation, key: str = "") -> AbsentVariable:
         """Return the record of this absence in the value at `place`."""
-        return AbsentVariable(self.name, place, self.default, self.is_plain, self.is_unset)
+        return AbsentVariable(self.name, place, self.default, self.is_plain, self.is_unset, key=key)
 
 
 Template = tuple[str | VariableReference, ...]
@@ -206,7 +206,8 @@ def interpolate(
         return node
 
     def note_absence(absence: Absence) -> None:
-        diagnostics.note_absent_variable(absence.locate(node.place), node.path)
+        key = node.text.partition("=")[0] if node.path.endswith("]") else node.path.rpartition(".")[2]
+        diagnostics.note_absent_variable(absence.locate(node.place, key), node.path)
 
     empty_variables: tuple[EmptyVariable, ...] = ()
     try:

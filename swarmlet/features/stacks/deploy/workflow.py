@@ -40,6 +40,7 @@ from swarmlet.features.stacks.deploy.conversions import ConversionPlan, plan_con
 from swarmlet.features.stacks.deploy.displacement import choose_recorded_place, find_displaced_services
 from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_warnings
 from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_redeclared, load_mounted_values
+from swarmlet.features.stacks.deploy.empty_guards import find_empty_guards
 from swarmlet.features.stacks.deploy.lost_values import remember_variables, require_variables
 from swarmlet.features.stacks.deploy.only_images import require_no_later_change
 from swarmlet.features.stacks.deploy.release import (
@@ -389,6 +390,7 @@ class StackUpdate:
             return  # a clone's data is a disposable copy
         yield from find_lost_protection(before, after)
         yield from find_unread_rules(self.parsed, list_services(before, self._stack))
+        yield from find_empty_guards(self.parsed, self._request, partial(self._decrypt_present, before))
         yield from find_file_deletions(self.bundles.sent)
         yield from find_downgrades(before, after, self._stack)
         yield from self._conversions.risks
