@@ -28,6 +28,8 @@ from swarmlet.model.transaction import Transaction, put
 IMAGE_BLOBS = "image-blobs/"
 IMAGE_MANIFESTS = "image-manifests/"
 IMAGE_TAGS = "image-tags/"
+SOURCE_TAG_PREFIX = "source-"
+"""A build's tag goes on with hashes of its sources, which hyphens separate."""
 IMAGE_PINS = "image-pins/"
 IMAGE_ROOTS = "image-roots/"
 REGISTRY_LOGINS = "registry-logins/"

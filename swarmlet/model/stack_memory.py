@@ -6,6 +6,8 @@ as long as the stack's volumes do, since it is about their data. `workloads.memo
 
 from enum import StrEnum
 
+from pydantic import Field
+
 from swarmlet.model.deployments import Risk
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import StackName
@@ -27,7 +29,7 @@ class ServiceChange(FrozenModel):
     program: Digests = ()
     """The image, command and files together, if any is new. It recognizes a service that is added or renamed."""
     image: Digests = ()
-    """Each of these names the same image: its digest, its tag, or the commit from which it was built."""
+    """Each of these names the same image: its digest, its tag, or the commit or sources from which it was built."""
     command: Digests = ()
     files: Digests = ()
     variables: Digests = ()
@@ -129,3 +131,5 @@ class StackMemory(StoredModel, key=STACK_MEMORIES + "{stack}"):
     rotations: tuple[Rotation, ...] = ()
     logins: tuple[DatabaseLogin, ...] = ()
     login_change: LoginChange | None = None
+    builds: dict[PublicName, Digests] = Field(default_factory=dict)
+    """The hashes of the sources of the built images in the history, by digest."""

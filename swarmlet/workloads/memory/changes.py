@@ -22,6 +22,7 @@ from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.stack_memory import Digests, ServiceChange
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.encryption.templates import decrypt_spec
+from swarmlet.workloads.memory.builds import list_source_names
 
 DIGEST_CHARACTERS = 16
 _OTHER_SPEC_FIELDS = {"name", "template", "replicas", "written_image"}
@@ -33,6 +34,7 @@ class ServiceParts(Struct, frozen=True):
     """The plaintext of a service, with fingerprints in place of its files."""
 
     image: str = ""
+    source_names: tuple[str, ...] = ()
     command: dict[str, object] = {}
     files: dict[str, object] = {}
     variables: dict[str, object] = {}
@@ -89,6 +91,7 @@ def describe_services(
         ]
         parts[name] = ServiceParts(
             image=template.image,
+            source_names=list_source_names(state, stack, template.image),
             command={"entrypoint": template.entrypoint, "command": template.command},
             files=files,
             variables=dict(template.environment),
@@ -161,9 +164,12 @@ def _compare_service(name: str, old: ServiceParts, new: ServiceParts, commit: st
     # A build of the same commit need not give the same digest.
     if commit and is_pushed(tag):
         contents.append(f"commit {commit}")
-    image_names = list(contents) if contents[0] != (old_digest or old_tag) else []
+    # Nor need a build of the same sources. If those run already, they are not what a new image brings.
+    is_new_image = contents[0] != (old_digest or old_tag)
+    contents += [name for name in new.source_names if not (is_new_image and name in old.source_names)]
+    image_names = list(contents) if is_new_image else []
     # A version stays the same when it is rebuilt. A tag that the release has not chosen, such as `latest`, moves on.
-    if digest and tag != old_tag:
+    if digest and tag != old_tag and not new.source_names:
         image_names.append(tag)
 
     command = _digest_differences(old.command, new.command)

@@ -13,8 +13,15 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name, list_services
 from swarmlet.workloads.memory import rotations, verdicts
-from swarmlet.workloads.memory.changes import ReleaseChanges, compare_services, describe_services
+from swarmlet.workloads.memory.builds import remember_builds
+from swarmlet.workloads.memory.changes import (
+    ReleaseChanges,
+    ServiceParts,
+    compare_services,
+    describe_services,
+)
 from swarmlet.workloads.memory.record import build_memory_write, get_memory
+from swarmlet.workloads.memory.stored_values import StoredValues
 
 UNACCEPTED_RISK = "unaccepted-risk"
 
@@ -40,6 +47,7 @@ def recall(
     unsent_files: Mapping[str, str] | None = None,
     *,
     verdicts_since: float = 0.0,
+    stored: StoredValues | None = None,
 ) -> Recollection:
     """Return the verdicts and decisions that a deployment goes against.
 
@@ -47,6 +55,7 @@ def recall(
         after: The state with its services.
         unsent_files: See `describe_services`.
         verdicts_since: Earlier rehearsals are left out.
+        stored: For a deploy from files, the stored variables that it uses.
     """
     memory = get_memory(before, deployment.stack)
     current = before.current_deployment(deployment.stack)
@@ -56,11 +65,16 @@ def recall(
 
     risks = list(rotations.find_reverted_secrets(before, after, vault, memory))
     if memory.rehearsals or memory.undone:
-        changes = list_changes(before, after, vault, deployment, unsent_files)
+        old, new = _describe_sides(before, after, vault, deployment.stack, unsent_files)
+        changes = compare_services(old, new, deployment.commit)
         rehearsals = [verdict for verdict in memory.rehearsals if verdict.at >= verdicts_since]
         risks += verdicts.recall_rehearsals(rehearsals, deployment, changes)
-        risks += verdicts.recall_undone(memory, changes)
+        variables = {}
+        if stored is not None and memory.undone:
+            variables = {name: stored.trace(old.get(name, ServiceParts()), parts) for name, parts in new.items()}
+        risks += verdicts.recall_undone(memory, changes, variables)
         memory = verdicts.remember_activation(memory, changes)
+    memory = remember_builds(after, memory)
     return Recollection(risks, rotations.forget_reverted_secrets(before, after, vault, memory))
 
 
@@ -72,9 +86,7 @@ def list_changes(
     unsent_files: Mapping[str, str] | None = None,
 ) -> ReleaseChanges:
     """Return what a deployment changes, given the states without and with its services."""
-    stack = deployment.stack
-    old = describe_services(before, vault, stack, index_specs_by_name(list_services(before, stack)))
-    new = describe_services(after, vault, stack, index_specs_by_name(list_services(after, stack)), unsent_files)
+    old, new = _describe_sides(before, after, vault, deployment.stack, unsent_files)
     return compare_services(old, new, deployment.commit)
 
 
@@ -92,3 +104,11 @@ def require_accepted(stack: StackName, risks: Iterable[Risk], accepted_ids: Coll
             refusals.append(AdmissionRefusal(UNACCEPTED_RISK, STACKS + stack, message, RefusalKind.CONFLICT))
     if refusals:
         raise AdmissionError(*refusals)
+
+
+def _describe_sides(
+    before: ClusterState, after: ClusterState, vault: Vault, stack: StackName, unsent_files: Mapping[str, str] | None
+) -> tuple[dict[str, ServiceParts], dict[str, ServiceParts]]:
+    old = describe_services(before, vault, stack, index_specs_by_name(list_services(before, stack)))
+    new = describe_services(after, vault, stack, index_specs_by_name(list_services(after, stack)), unsent_files)
+    return old, new

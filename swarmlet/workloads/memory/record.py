@@ -25,6 +25,7 @@ def build_memory_write(state: ClusterState, memory: StackMemory) -> Transaction:
         rotations=memory.rotations[-ENTRIES_MAX:],
         logins=memory.logins[-ENTRIES_MAX:],
         login_change=memory.login_change,
+        builds=memory.builds,
     )
     previous = stored.value if stored else StackMemory(stack=memory.stack)
     # A copy's data is disposable, so its deploys have no risks.

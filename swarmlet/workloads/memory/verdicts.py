@@ -7,7 +7,8 @@ Invariants:
   has chosen to deploy it again.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.deployments import Deployment, Risk, RiskKind, list_found_risks
@@ -100,14 +101,25 @@ def remember_restore(state: ClusterState, vault: Vault, memory: StackMemory, res
     return memory.model_copy(update={"undone": tuple(releases.values())})
 
 
-def recall_undone(memory: StackMemory, changes: ReleaseChanges) -> Iterator[Risk]:
-    """Yield a risk if a release repeats one that a restore has undone."""
+def recall_undone(memory: StackMemory, changes: ReleaseChanges, stored: Mapping[str, Sequence[str]]) -> Iterator[Risk]:
+    """Yield a risk if a release repeats one that a restore has undone.
+
+    `stored` has the stored variables that give each service another value. A restore leaves those as they are.
+    """
     for release in reversed(memory.undone):
         if names := list_repeated_services(release.changes, changes.complete):
+            variables = sorted(set(chain.from_iterable(stored.get(name, ()) for name in names)))
+            remedy = "Deploy a fix instead, or try it first with 'swarmlet deploy --rehearse'"
+            if variables:
+                assignments = " ".join(f"{variable}=VALUE" for variable in variables)
+                remedy = (
+                    f"The restore has not changed the stored {format_name_list(variables)}. Set the earlier or a "
+                    f"corrected value with 'swarmlet env set --stack {memory.stack} {assignments}', and deploy again"
+                )
             text = (
                 f"This brings back the {format_name_list(names)} of deployment {release.deployment}, which "
                 f"{release.author} has undone with a restore (deployment {release.restore}). It may damage the data "
-                "again. Deploy a fix instead, or try it first with 'swarmlet deploy --rehearse'"
+                f"again. {remedy}"
             )
             yield Risk(kind=RiskKind.REPEATS_UNDONE, subject=memory.stack, text=text)
             return

@@ -16,6 +16,7 @@ from swarmlet.features.deployments.rehearsal import build_report_record
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NO_NODE, ServiceId, StackName, VolumeId
+from swarmlet.model.images import ImageManifest, ImageTag
 from swarmlet.model.objects import Node, NodeStatus
 from swarmlet.model.policy import SecurityPolicy
 from swarmlet.model.rehearsals import Finding, FindingKind, RehearsalOutcome, RehearsalReport, RollbackVerdict
@@ -28,6 +29,7 @@ from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.model.volumes import Volume, VolumeClass
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.encryption.templates import decrypt_spec
+from swarmlet.workloads.encryption.variables import build_variables_change
 from swarmlet.workloads.memory.recall import list_changes
 from swarmlet.workloads.memory.record import get_memory
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
@@ -150,8 +152,11 @@ class Shop:
         for transaction in advance_deployments(self.agent.take_snapshot().reconcile_input, {}).transactions:
             await self.submit(transaction)
 
-    async def rehearse(self, services: Services, report: RehearsalReport, mode: str = "only") -> Deployment:
-        number = (await self.ask("PUT /v1/stacks/shop", self.describe(services, rehearsal=mode)))["deployment"]
+    async def rehearse(
+        self, services: Services, report: RehearsalReport, mode: str = "only", **options: Any
+    ) -> Deployment:
+        request = self.describe(services, rehearsal=mode, **options)
+        number = (await self.ask("PUT /v1/stacks/shop", request))["deployment"]
         stored = self.state.deployments[STACK][number]
         update = (await self._load_planner(number)).update
         await update.build_transaction(stored.value, is_dry_run=False)
@@ -426,6 +431,39 @@ async def test_release_that_a_restore_has_undone_is_held_until_someone_deploys_i
     assert await shop.plan(BAD) == []
 
 
+BUILT: Services = BASE | {"web": {"build": ".", "volumes": ["data:/data"], "secrets": ["key"]}}
+
+
+async def push_build(shop: Shop, digit: str, source_tag: str) -> dict[str, str]:
+    """Store an image whose source tag replaces the earlier ones, as a client's does. Return the request's `built`."""
+    repository = "swarmlet.internal/shop/web"
+    digest = f"sha256:{digit * 64}"
+    steps = [stored.build_delete() for stored in shop.state.image_tags.get(repository, {}).values()]
+    await shop.submit(merge_all(steps))
+    manifest = ImageManifest(repository=repository, digest=digest, media_type="image", size_bytes=1, created_at=0)
+    tag = ImageTag(repository=repository, tag=source_tag, digest=digest, updated_at=0)
+    await shop.submit(build_write(manifest, None).merge(build_write(tag, None)))
+    return {"web": digest}
+
+
+async def test_rebuild_of_an_undone_source_is_held_and_its_fix_is_not(shop: Shop) -> None:
+    await shop.back_up()
+    await shop.deploy(BUILT, built=await push_build(shop, "1", "source-here-bad"))
+    await shop.deploy(BUILT, built=await push_build(shop, "2", "source-next-worse"))
+    await shop.restore()
+
+    assert await shop.plan(BUILT, built=await push_build(shop, "3", "source-elsewhere-bad")) == ["repeats-undone:shop"]
+    assert await shop.plan(BUILT, built=await push_build(shop, "4", "source-fixed-good")) == []
+
+
+async def test_rebuild_of_a_rehearsed_source_is_held(shop: Shop) -> None:
+    await shop.deploy(BUILT, built=await push_build(shop, "0", "source-first-fine"))
+    await shop.rehearse(BUILT, DROPS_COLUMN, built=await push_build(shop, "1", "source-here-bad"))
+
+    assert await shop.plan(BUILT, built=await push_build(shop, "2", "source-elsewhere-bad")) == VERDICT
+    assert await shop.plan(BUILT, built=await push_build(shop, "3", "source-fixed-good")) == []
+
+
 async def test_restore_by_a_version_without_memories_holds_its_release_too(shop: Shop) -> None:
     await shop.back_up()
     await shop.deploy(BAD)
@@ -445,6 +483,26 @@ async def test_new_volume_with_the_name_of_one_that_has_backups_is_held(shop: Sh
 
     await shop.deploy(BASE, "starts-empty:shop_data")
     assert await shop.plan(BAD) == []  # although no node has created the volume yet
+
+
+@pytest.mark.parametrize("keys", [{"environment": {"SQL": "${STEP}"}}, {"image": "web:${STEP}"}], ids=["value", "tag"])
+async def test_stored_variable_that_brings_back_an_undone_release_is_named(shop: Shop, keys: dict[str, Any]) -> None:
+    async def store(**variables: str) -> None:
+        await shop.submit(build_variables_change(shop.state, shop.agent.vault, STACK, variables, 0.0)[0])
+
+    services = change(web=keys, cache={"hostname": "${HOST}"})
+    await store(STEP="add", HOST="drop")
+    await shop.deploy(services)
+    await shop.back_up()
+    await store(STEP="drop")
+    await shop.deploy(services)
+    await shop.restore()
+
+    (risk,) = (await shop.send(services))["risks"]
+    assert "'swarmlet env set --stack shop STEP=VALUE'" in risk["text"] and "HOST" not in risk["text"]
+
+    await store(STEP="add")
+    assert await shop.plan(services) == []
 
 
 # Edits

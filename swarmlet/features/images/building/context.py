@@ -17,6 +17,7 @@ import stat
 import tarfile
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -26,7 +27,7 @@ from swarmlet._util.text_files import read_text
 from swarmlet.compose import BuildSpec
 from swarmlet.errors import ActionFailed
 from swarmlet.features.images.building.core.arguments import create_build_redactor
-from swarmlet.features.images.building.core.dockerfile import adapt_to_podman
+from swarmlet.features.images.building.core.dockerfile import adapt_to_podman, list_source_patterns
 from swarmlet.features.images.building.core.ignore import IgnoreRules
 from swarmlet.features.images.building.core.messages import PACKED_DOCKERFILE, PACKED_SECRET
 from swarmlet.features.images.building.core.references import ImageReplacer, Platforms, Replace
@@ -93,6 +94,8 @@ class BuildContext:
 
         The value is the digest of another service's image, a directory's fingerprint, or an image's name.
         """
+        self.base_codes: dict[str, str] = {}
+        """The result of `identify_code` for each base that is built from the project."""
         self.is_unchanged = True
         """False if a file changed between hashing and packing, so that the fingerprint does not describe the image."""
 
@@ -106,6 +109,21 @@ class BuildContext:
         inputs = (self._hash_files("."), self.dockerfile, self.args, spec.target, spec.labels, sorted(spec.secrets))
         text = json.dumps((inputs, sorted(spec.platforms), self.bases), sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()
+
+    def identify_code(self) -> str:
+        """Return a hash by which the same code is recognized in another checkout, commit or build.
+
+        Unlike the fingerprint, it leaves out labels, Git's own files, the umask, and files that no step can read.
+        """
+        has_links = any(stat.S_ISLNK(entry.status.st_mode) for entry in self._entries.values())
+        patterns = ["*"] if has_links else list_source_patterns(self.dockerfile)
+        files = []
+        for name, entry in self._entries.items():
+            is_used = any(fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}/*") for pattern in patterns)
+            if is_used and entry.content and ".git" not in name.split("/"):
+                files.append((name, bool(entry.status.st_mode & stat.S_IXUSR), entry.content))
+        inputs = (files, self.dockerfile, self.args, self.spec.target, self.bases | self.base_codes)
+        return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
 
     def read_secrets(self) -> dict[str, bytes]:
         """Return the build's secrets by id."""

@@ -16,10 +16,12 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import claims_of, list_replicas
 from swarmlet.model.warnings import WarningText
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.encryption.variables import decrypt_variables
 from swarmlet.workloads.memory.login_holders import remember_login_change
 from swarmlet.workloads.memory.passwords import find_changed_passwords, remember_logins
 from swarmlet.workloads.memory.recall import recall
 from swarmlet.workloads.memory.record import build_memory_write, get_memory
+from swarmlet.workloads.memory.stored_values import StoredValues
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
@@ -48,7 +50,12 @@ def find_precedents(
         return Precedents([], [])  # a clone's data is a disposable copy
     stack = deployment.stack
     unsent_files = {name: path.bundle.fingerprint or "" for name, path in parsed.relative_paths.items()}
-    recollection = recall(before, after, vault, deployment, unsent_files, verdicts_since=_find_cutoff(deployment))
+    values = {
+        name: value for name, value in decrypt_variables(before, vault, stack).items() if name not in request.variables
+    }
+    stored = StoredValues(values, "\n".join(request.collect_texts().values()))
+    cutoff = _find_cutoff(deployment)
+    recollection = recall(before, after, vault, deployment, unsent_files, verdicts_since=cutoff, stored=stored)
     supersession = judge_supersession(before, vault, deployment, request)
 
     risks = [*recollection.risks, *supersession.risks, *_find_empty_namesakes(before, after, stack)]

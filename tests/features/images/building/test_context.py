@@ -104,3 +104,28 @@ def test_directory_that_becomes_a_link_after_hashing_is_not_packed(project: Path
 
     with pytest.raises(OSError, match="symbolic link"):
         pack(context)
+
+
+@pytest.mark.parametrize(
+    ("dockerfile", "name", "is_same"),
+    [
+        ("COPY . /app", ".git/HEAD", True),
+        ("COPY . /app", "README", False),
+        ("COPY *.py ./logs/ /app/", "README", True),
+        ("COPY *.py ./logs/ /app/", "app.py", False),
+        ("COPY *.py ./logs/ /app/", "logs/a", False),
+        ("COPY app.py $MORE /app/", "README", False),
+        ('COPY ["README", "/app/"]', "README", False),
+        ("COPY app.py /app/\nRUN --mount=target=/src make", "README", False),
+    ],
+)
+def test_code_is_identified_by_the_files_that_a_build_can_use(
+    project: Path, dockerfile: str, name: str, is_same: bool
+) -> None:
+    (project / ".dockerignore").unlink()
+    (project / "Dockerfile").write_text(f"FROM scratch\n{dockerfile}\n")
+    clone = Path(shutil.copytree(project, project.with_name("clone")))
+    (clone / "app.py").chmod(0o600)  # another machine's umask
+    (clone / name).write_text("another")
+
+    assert (read(clone).identify_code() == read(project).identify_code()) is is_same

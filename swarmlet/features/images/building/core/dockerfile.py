@@ -35,6 +35,10 @@ _REMOTE_SOURCE = re.compile(r"""[\["']*(\$|git@|\w+://)""")
 _SAFE_TRIGGER = re.compile(r"(?!ADD)[A-Z]+ +(--ch(own|mod)=[\w:]+ +)*[^-\s\\][^\n\r]*", re.IGNORECASE | re.ASCII)
 """Matches one line with any instruction but `ADD`, and with no flags but `--chown` and `--chmod`."""
 _WORD = re.compile(r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|\S)+""")
+_OTHER_MOUNT = re.compile(r"[=,](type=(cache|tmpfs|secret|ssh)\b|from=)")
+"""Matches a mount that does not come from the context."""
+_PLAIN_SOURCE = re.compile(r"\.?[\w*?@+-][\w*?@+./-]*")
+"""Matches a path below the context without variables, quotes or character classes."""
 _PROXY_ARG = re.compile(r"(https?|ftp|no|all)_proxy", re.IGNORECASE)
 
 
@@ -77,6 +81,20 @@ class Instruction(NamedTuple):
                 rewritten = rewritten + rest[: flag_match.start()] + change(flag)
                 rest = rest[flag_match.end() :]
         return self._replace(command=rewritten + rest)
+
+
+def list_source_patterns(dockerfile: str) -> list[str]:
+    """Return patterns for the paths of the context that a Dockerfile reads. In doubt, that is all of them."""
+    patterns = []
+    for instruction in split_instructions(dockerfile):
+        flags = instruction.flags
+        if any(flag.startswith("--mount") and not _OTHER_MOUNT.search(flag) for flag in flags):
+            return ["*"]
+        if instruction.keyword in ("COPY", "ADD") and not any(flag.startswith("--from") for flag in flags):
+            patterns += [posixpath.normpath(source.lstrip("/")) for source in instruction.operands[:-1]]
+    # Without any, the base image may copy the context with `ONBUILD`.
+    is_plain = all(_PLAIN_SOURCE.fullmatch(pattern) for pattern in patterns)
+    return patterns if patterns and is_plain else ["*"]
 
 
 def adapt_to_podman(dockerfile: str, scope: str, platform: str, hash_sources: Callable[[str], str]) -> str:

@@ -48,14 +48,13 @@ from swarmlet.features.nodes.schema.cluster import StatusView
 from swarmlet.features.projects.commands.dot_env import load_variables
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.model.image_reference import qualify_as_docker
-from swarmlet.model.images import UNBUILT_DIGEST
+from swarmlet.model.images import SOURCE_TAG_PREFIX, UNBUILT_DIGEST
 from swarmlet.model.quantities import format_size
 from swarmlet.model.service.placement import split_platform
 from swarmlet.model.warnings import WarningKind, format_warning
 
-SOURCE_TAG_PREFIX = "source-"
 SOURCE_TAG_DIGITS = 24
-"""The length of the source fingerprint in a tag."""
+"""The length of each hash in a tag."""
 # Older Podman services kill a step if the thread that started it ends (containers/podman#17918).
 KILLED_BY_PODMAN = "while running runtime: signal: killed"
 KILLED_RETRIES_MAX = 2
@@ -175,7 +174,7 @@ class StackBuilder:
 
         # An earlier build of the same sources has a tag that contains their fingerprint.
         is_forced = service in self._forced_services or spec.no_cache or spec.pull
-        earlier_build = None if is_forced else self._list_tags(spec).get(_source_tag(context))
+        earlier_build = None if is_forced else self._find_earlier_build(context)
         built_platforms = {split_platform(platform) for platform in earlier_build.platforms} if earlier_build else set()
         # That build may lack platforms: the cluster may have gained a node of another architecture, or a platform could
         # not be built last time.
@@ -202,6 +201,11 @@ class StackBuilder:
             service, context, missing_platforms, earlier_manifests, has_usable_platform=has_usable_platform
         )
 
+    def _find_earlier_build(self, context: BuildContext) -> ImageView | None:
+        """Return the cluster's image of exactly these sources, if it has one."""
+        prefix = _fingerprint_tag(context)
+        return next((image for tag, image in self._list_tags(context.spec).items() if tag.startswith(prefix)), None)
+
     def _add_base_to_fingerprint(self, context: BuildContext, name: str, _platform: str) -> str:
         """Record the identity of a base image in a build context, and return the image's name unchanged.
 
@@ -214,6 +218,8 @@ class StackBuilder:
             context.bases[name] = source
         else:  # a directory
             context.bases[name] = self._read_context(context.spec, source).fingerprint()
+        if not source.startswith(IMAGE_CONTEXT):
+            context.base_codes[name] = self._read_context(context.spec, source).identify_code()
         return name
 
     def _resolve_image_source(self, spec: BuildSpec, name: str) -> str:
@@ -494,7 +500,11 @@ class StackBuilder:
 
 
 def _source_tag(context: BuildContext) -> str:
-    """Return the tag that identifies an image by the fingerprint of its sources."""
+    """Return the tag that identifies an image by its sources. The cluster recognizes a release by either hash."""
+    return f"{_fingerprint_tag(context)}-{context.identify_code()[:SOURCE_TAG_DIGITS]}"
+
+
+def _fingerprint_tag(context: BuildContext) -> str:
     return SOURCE_TAG_PREFIX + context.fingerprint()[:SOURCE_TAG_DIGITS]
 
 
