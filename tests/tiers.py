@@ -81,7 +81,7 @@ AREAS = {
     "dashboard_restores dashboard_stacks dashboard_templates dashboard_updates",
     "deployments": "automatic_restore "
     "clones conversions dashboard_deployments deploy_snapshots deployments everyday_deploys "
-    "interrupted_restores rehearsal risks undo",
+    "interrupted_restores password_changes rehearsal risks undo",
     "rehearsals": "rehearsal rehearsal_outcomes rehearsal_verdicts rehearsed_upgrades",
     "diagnosis": "deaths diagnose",
     "git": "git gitea risks sops_builds tutorial",

@@ -21,8 +21,8 @@ from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes, list_w
 from swarmlet.model.volumes import Volume
 from swarmlet.network.routing.opened_routes import list_protection_losses
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.services.login_changes import find_login_change
 from swarmlet.workloads.controllers.stacks.deployments import list_services
-from swarmlet.workloads.controllers.stacks.login_changes import find_login_change
 
 Examinations = Mapping[ServiceId, Examination]
 """What the database servers that run now have said about themselves."""

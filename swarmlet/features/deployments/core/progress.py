@@ -40,7 +40,8 @@ from swarmlet.model.transaction import Transaction, Versioned, build_write, merg
 from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, OperationKind, OperationStep, VolumeOperation
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks import login_changes, rollback
+from swarmlet.workloads.controllers.services import login_changes
+from swarmlet.workloads.controllers.stacks import rollback
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import (
     Verdict,

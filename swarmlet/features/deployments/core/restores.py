@@ -36,7 +36,8 @@ from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versio
 from swarmlet.model.volume_claims import VolumeUsage, list_written_volumes
 from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKind, Volume, VolumeOptions
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks import deployments, login_changes, rollback
+from swarmlet.workloads.controllers.services import login_changes
+from swarmlet.workloads.controllers.stacks import deployments, rollback
 
 
 class ImportedStack(NamedTuple):

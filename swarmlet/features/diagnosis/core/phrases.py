@@ -111,6 +111,13 @@ def _parse_table() -> list[tuple[RootCause, list[str]]]:
     return parsed
 
 
+_DATABASE_REFUSALS = (
+    "password authentication failed",  # PostgreSQL
+    "access denied for user…using password",  # MySQL
+    "mongo…authentication failed",
+    "pymongo…authentication failed",
+    "authentication failed against",  # Prisma
+)
 _PHRASES = _parse_table()
 _PARTS = set(chain.from_iterable(parts for _, parts in _PHRASES))
 
@@ -143,6 +150,11 @@ def classify_log_lines(lines: Sequence[str]) -> list[RootCause | None]:
         else:
             causes.append(_classify_line(_REQUEST.sub("", line), candidates))
     return causes
+
+
+def is_database_refusal(line: str) -> bool:
+    """Return whether a line says that a database has refused a login."""
+    return any(_matches_phrase(line.lower(), phrase.split("…")) for phrase in _DATABASE_REFUSALS)
 
 
 def _classify_line(line: str, candidates: list[tuple[RootCause, list[str]]]) -> RootCause | None:

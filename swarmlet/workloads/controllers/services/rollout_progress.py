@@ -12,7 +12,7 @@
 - Blue-green: traffic stays with the old revision until every new task is available.
 - A service that writes to a volume is always updated stop-first, and never blue-green.
 - The cluster never returns a database to an earlier image by itself once the new one has run (`upgraded_data`).
-- Nor does it return one service to a password that the database may no longer take (`stacks.login_changes`).
+- Nor does it return one service to a password that the database may no longer take (`login_changes`).
 - A rollout is done when every slot holds only an available new task.
 """
 
@@ -34,7 +34,7 @@ from swarmlet.model.spec import CrashLoopAction
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.admission import AdmissionError, Initiator
 from swarmlet.workloads.controllers.changes.clock_skew import task_changed_at
-from swarmlet.workloads.controllers.services import kept_containers, revision_history, rollout
+from swarmlet.workloads.controllers.services import kept_containers, login_changes, revision_history, rollout
 from swarmlet.workloads.controllers.services.canary_analysis import CanaryAnalysisRun, CanaryVerdict
 from swarmlet.workloads.controllers.services.rollout import (
     RolloutContext,
@@ -42,7 +42,6 @@ from swarmlet.workloads.controllers.services.rollout import (
     rollout_failure_reason,
 )
 from swarmlet.workloads.controllers.services.upgraded_data import may_have_upgraded_files
-from swarmlet.workloads.controllers.stacks import login_changes
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.task import ReplicaSlot, TaskReadiness, TaskRecord
 

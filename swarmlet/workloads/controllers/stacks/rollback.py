@@ -36,13 +36,13 @@ from swarmlet.workloads.admission import (
     RefusalKind,
 )
 from swarmlet.workloads.admission.refusals import require_stack
-from swarmlet.workloads.controllers.services import revision_history
+from swarmlet.workloads.controllers.services import login_changes, revision_history
 from swarmlet.workloads.controllers.services.upgraded_data import (
     may_have_started,
     may_have_upgraded_files,
     predates_conversion,
 )
-from swarmlet.workloads.controllers.stacks import deployments, login_changes
+from swarmlet.workloads.controllers.stacks import deployments
 from swarmlet.workloads.controllers.stacks.commands import admit_stack, build_service_writes
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 from swarmlet.workloads.stack_isolation import restrict_earlier_stack

@@ -1,6 +1,5 @@
 """The registry of diagnosis rules. All are evaluated and the highest score wins; ties go to the earlier rule."""
 
-import re
 from collections.abc import Iterable
 
 from msgspec.structs import replace
@@ -8,15 +7,11 @@ from msgspec.structs import replace
 from swarmlet.features.diagnosis.core.cases import TaskSymptom, TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, HostFacts, ServiceFacts, TaskFacts
 from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, Hypothesis, RootCause
+from swarmlet.features.diagnosis.core.phrases import is_database_refusal
 from swarmlet.features.diagnosis.core.rules import cluster, lifecycle, network, resources, serving, setup, volumes
 from swarmlet.model.evidence import TaskSnapshot, TerminationCause
 from swarmlet.model.objects import Task
 
-_DATABASE_REFUSAL = re.compile(
-    r"(?i)password authentication failed|access denied for user.{0,200}using password"
-    r"|mongo.{0,200}authentication failed|authentication failed against"
-)
-"""Matches the words of PostgreSQL, MySQL, MongoDB's drivers and Prisma."""
 TASK_RULES = (
     setup.EngineDamagedRule(),
     setup.BadImageRule(), resources.MemoryLeakRule(), resources.OutOfMemoryRule(), *resources.LIMIT_RULES,
@@ -79,7 +74,7 @@ def diagnose_crash(task: Task, crash: TaskSnapshot) -> str:
 
 def is_login_refused(task: Task, crash: TaskSnapshot) -> bool:
     """Return whether a task has crashed because a database, and no other party, has refused its password."""
-    if not any(_DATABASE_REFUSAL.search(line.text) for line in crash.lines):
+    if not any(is_database_refusal(line.text) for line in crash.lines):
         return False
     hypothesis = _examine_crash(task, crash)
     return hypothesis is not None and hypothesis.cause is RootCause.BAD_CREDENTIALS
