@@ -15,7 +15,7 @@ from swarmlet.features.templates.core.review import choose_domain
 from swarmlet.main.cli import app
 from swarmlet.model.observed import ObservedNode
 from tests.api.api_builders import a_single_node_agent, an_api, cli_environment
-from tests.features.templates.template_builders import NOTES, a_coolify_template, a_service, write_files
+from tests.features.templates.template_builders import NOTES, a_coolify_template, a_service, convert, parse, write_files
 
 PASSWORD = "TEMPLATE_RANDOM_PASSWORD_ADMIN"
 
@@ -262,3 +262,49 @@ async def test_a_public_node_gets_a_third_partys_name_only_on_request(
 
 def test_the_default_domain_is_below_the_clusters() -> None:
     assert choose_domain("my_notes", "", {}, "example.org") == "my-notes.example.org"
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        '# Default credentials are "admin@example.com" and "Admin123!!"',
+        "# The default users credentials are:\n# Login: admin",
+        "# The initial login credentials are:",
+        "#Default id pass Username: admin@example.com Password: Admin123456",
+        "# slogan: Keeps packages, default credentials: admin/admin123",
+    ],
+)
+def test_a_documented_default_login_is_kept_off_the_internet(statement: str) -> None:
+    routed = convert(a_coolify_template(f"{statement}\n{NOTES}"))
+    published = convert(a_coolify_template(f"{statement}\n" + a_service("ports: ['8080:80', '0.0.0.0:81:81']")))
+
+    assert [policy.is_internal for _, policy in parse(routed).services["web"].served_routes] == [True]
+    assert {port.host_address for port in parse(published).services["web"].template.ports} == {"127.0.0.1"}
+    assert "default login" in routed.notes[0]
+
+
+def test_other_defaults_leave_a_template_public() -> None:
+    project = convert(a_coolify_template(f"# Default language on the login page\n# DEFAULT_PASSWORD=x\n{NOTES}"))
+
+    assert [policy.is_internal for _, policy in parse(project).services["web"].served_routes] == [False]
+
+
+async def test_status_names_a_published_password_until_it_is_changed(cluster: Cluster) -> None:
+    async def list_problems() -> list[str]:
+        return [problem for problem in (await cluster.call("GET /v1/status"))["problems"] if "template" in problem]
+
+    await cluster.install(a_coolify_template(), 200)
+    assert await list_problems() == []
+
+    # This is how version 0.1.0 installed a template.
+    await cluster.call(
+        "PATCH /v1/stacks/old/env", {"values": {"TEMPLATE_ORIGIN": "coolify/old", "NEW": "s3cretOfMine"}}
+    )
+    keys = "environment: {ADMIN_PASSWORD: %s, SMTP_PASSWORD: example}, command: [serve, --password, %s]"
+    await cluster.call("PUT /v1/stacks/old", {"compose": a_service(keys % ("admin123", "sesame"))})
+    await cluster.call("PUT /v1/stacks/own", {"compose": a_service(keys % ("admin123", "sesame"))})
+    (problem,) = await list_problems()
+    assert "--password in web, ADMIN_PASSWORD in web" in problem and "admin123" not in problem
+
+    await cluster.call("PUT /v1/stacks/old", {"compose": a_service(keys % ("$NEW", "$NEW"))})
+    assert await list_problems() == []

@@ -14,6 +14,7 @@ from swarmlet.features.images.views import list_builders
 from swarmlet.features.nodes import endpoints
 from swarmlet.features.nodes.schema.cluster import StatusView
 from swarmlet.features.nodes.views import node_views
+from swarmlet.features.templates.problems import list_published_passwords
 from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.access import Permission
 from swarmlet.model.ids import NodeId
@@ -69,6 +70,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)
     service_problems += list_deployment_problems(snapshot.state, is_counted)
     service_problems += volume_problems(snapshot, principal)
+    service_problems += list_published_passwords(snapshot.state, agent.vault, principal)
     all_services = [stored.value for _, stored in sorted(snapshot.state.services.items())]
     counted_services = [service for service in all_services if is_counted(service.stack)]
     service_problems += single_voter_warnings(snapshot.state, counted_services)

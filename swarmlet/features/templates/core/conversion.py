@@ -44,6 +44,7 @@ from swarmlet.model.images import is_pushed
 
 COMPOSE_FILE = "compose.yaml"
 SERVICES_MAX = 100
+LOOPBACK = "127.0.0.1"
 ARGUMENT_SEPARATOR = "\x1f"
 """Joins the items of a command. Regular expressions take it for white space."""
 # fmt: off
@@ -123,6 +124,9 @@ class _Conversion:
         self._network_names = Names()
         self._networks: Section = {}
         self._omitted_keys = {"x-swarmlet"} & self._document.keys()
+        self._has_default_login = passwords.documents_default_login(
+            template.description, template.compose, template.manifest
+        )
 
     def build_project(self) -> Project:
         self._require_plain_volumes()
@@ -149,7 +153,7 @@ class _Conversion:
             urls=urls,
             hosts={route.host for route in self._dialect.routes},
             global_names={f"{stack}_{name}" for name in (*self._storage.volumes, *self._networks, "default")},
-            notes=password_notes + self._list_conversion_notes(services),
+            notes=self._describe_default_login() + password_notes + self._list_conversion_notes(services),
         )
 
     def _convert_service(self, name: str, service: Section) -> Section:
@@ -310,7 +314,9 @@ class _Conversion:
             elif isinstance(port, dict) and not port.get("published"):
                 exposed_ports.append(port.get("target"))
             else:
-                published_ports.append(port)
+                # Beside a route, a port is for another protocol, or is held as a way past that route.
+                is_the_login_page = self._has_default_login and not self._dialect.routes
+                published_ports.append(_bind_to_loopback(port) if is_the_login_page else port)
         return published_ports, exposed_ports
 
     def _convert_networks(self, name: str, service: Section) -> Section:
@@ -347,6 +353,7 @@ class _Conversion:
                 "port": Unquoted(route.port) if re.fullmatch("[0-9]+", route.port) else escape(route.port),
                 "path": escape(route.path),
                 "strip_path": Unquoted("true") if route.strips_path else None,
+                "internal": Unquoted("true") if self._has_default_login else None,
             }
             used_options: Section = {key: value for key, value in options.items() if value}
             routes_by_service.setdefault(route.service, []).append(used_options)
@@ -401,6 +408,20 @@ class _Conversion:
         cause = "These published values need a certain form, or an image may rely on them, so none is generated"
         return [f"{cause}: {', '.join(examples)}."] if examples else []
 
+    def _describe_default_login(self) -> list[str]:
+        if not self._has_default_login:
+            return []
+        if self._dialect.routes:
+            limit = "its routes admit only private networks"
+            restriction = "'internal: true'"
+        else:
+            limit = f"its ports listen only on {LOOPBACK}"
+            restriction = "that address"
+        return [
+            f"The template documents a default login, so {limit}. Change that login, for example through an SSH "
+            f"tunnel. Then remove {restriction} from {COMPOSE_FILE}, and deploy."
+        ]
+
     def _list_conversion_notes(self, services: dict[str, Section]) -> list[str]:
         """Return the sentences about the parts of the template that are left out, or may not work."""
         routed_hosts = {route.host for route in self._dialect.routes}
@@ -443,10 +464,16 @@ def _is_tmpfs(mount: Value) -> bool:
     return isinstance(mount, dict) and mount.get("type") == "tmpfs"
 
 
+def _bind_to_loopback(port: Value) -> Value:
+    if isinstance(port, dict):
+        return port | {"host_ip": LOOPBACK}
+    # The colon in a reference such as `${NAME:?}` separates nothing.
+    *_address, published, target = re.split(r":(?!\?)", str(port))
+    return f"{LOOPBACK}:{published}:{target}"
+
+
 def _name_program(service: Section) -> str:
-    """Return the last part of the name of a service's image, such as `postgres`."""
-    image = str(service.get("image")).lower()
-    return re.split("[:@]", image.rpartition("/")[2])[0]
+    return passwords.name_program(str(service.get("image")))
 
 
 def _list_commands(name: str, service: Section) -> list[tuple[Section, str]]:

@@ -69,6 +69,9 @@ _RANDOM = re.compile(
 SIGNED_TOKEN = re.compile(r"eyJ[\w-]+\.[\w-]+\.[\w-]+")
 _IDENTIFIER_NAME = re.compile(r"(?i)(id|name|user|email|host|domain|url|version|commit|sha\d*|model|db|database)$")
 _COMMENT = re.compile(r"(?m)<!--(?s:.{0,10000}?)-->|^[ \t]*(?:#|//|-- |;)[^\n\x1f]*")
+_DEFAULT_LOGIN = re.compile(
+    r"(?i)\b(default|initial) ((admin|users?|login|id|web) ){0,2}(credentials?|logins?|password|pass)\b"
+)
 
 
 class Form(Enum):
@@ -116,6 +119,17 @@ def is_own(name: str, program: str) -> bool:
     if not _GUARD.search(name):
         parties += _PROTOCOL.findall(name)
     return all(party.lower() in program for party in parties)
+
+
+def documents_default_login(description: str, *files: str) -> bool:
+    """Return whether a template's description or comments tell of a login that its image brings along."""
+    comments = re.findall(r"(?m)(?:^|\s)#.*", "\n".join(files))
+    return any(map(_DEFAULT_LOGIN.search, [description, *comments]))
+
+
+def name_program(image: str) -> str:
+    """Return the last part of an image's name, such as `postgres`."""
+    return re.split("[:@]", image.lower().rpartition("/")[2])[0]
 
 
 def is_literal(value: str) -> bool:
