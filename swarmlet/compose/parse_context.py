@@ -319,6 +319,10 @@ class ComposeInputs:
     """Sizes of the configs and secrets that are sent encrypted, by id. They are parsed as that many zero bytes."""
     indirect_variables: Mapping[str, bool] = field(default_factory=dict)
     """The variables that the client has used itself, and whether each has a value. The parser ignores them."""
+    is_commit: bool = False
+    """The folder is a temporary export of a commit. The parser ignores this."""
+    is_name_implied: bool = False
+    """The stack's name comes from the folder or its files. The parser ignores this."""
 
 
 @dataclass(frozen=True, slots=True)

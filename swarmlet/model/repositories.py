@@ -1,4 +1,4 @@
-"""What identifies a project's place in a Git repository, from any clone of it."""
+"""What identifies a project's place in a Git repository, from any clone of it, and on its machine."""
 
 from typing import Annotated
 
@@ -13,7 +13,7 @@ _Mark = Annotated[str, Field(max_length=MARK_CHARACTERS_MAX)]
 
 
 class RepositoryPlace(FrozenModel):
-    """The repository that a project's directory is in. An empty field is not known."""
+    """The repository and the machine that a project's directory is in. An empty field is not known."""
 
     first_commits: tuple[_Mark, ...] = Field(default=(), max_length=MARKS_MAX)
     """The commits without a parent. A shallow clone does not have them."""
@@ -23,3 +23,9 @@ class RepositoryPlace(FrozenModel):
     """The directory, relative to the top of the work tree."""
     directory: _Mark = ""
     """As in `BundleOrigin`: a hash of the machine and the directory, which outlasts a rewritten history."""
+    machine: _Mark = ""
+    """A hash of the machine."""
+    inode: _Mark = ""
+    """A hash that a directory keeps when it is moved within its file system, and that a copy of it lacks."""
+    is_name_implied: bool = False
+    """The stack's name comes from the directory or its files, and the user has not given it for this deploy."""

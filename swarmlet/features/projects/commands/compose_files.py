@@ -41,7 +41,7 @@ from swarmlet.features.projects.commands.dot_env import (
     load_project_variables,
     load_variables,
 )
-from swarmlet.features.projects.commands.origins import locate_in_repository
+from swarmlet.features.projects.commands.origins import locate_project
 from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.ids import NAME_CHARACTERS_MAX
 from swarmlet.model.service.container import FileOwnership
@@ -169,6 +169,8 @@ def read_compose_files(
         bundles=CachingLookup(project.describe),
         profiles=frozenset(profiles or default_profiles),
         folder=str(folder.absolute()),
+        is_commit=is_commit,
+        is_name_implied=not (stack or environment.get(STACK_VARIABLE)),
     )
     stack = stack or variables.get(STACK_VARIABLE) or _project_name(inputs)
 
@@ -226,7 +228,8 @@ def build_deploy_request(given: ComposeInputs) -> DeployRequest:
     overrides = [ComposeFileText(filename=source.filename, compose=source.text) for source in others]
     profiles = sorted(given.profiles)
     defaults = DeployRequest(compose=first.text, filename=first.filename)  # the options, which the caller sets
-    defaults.repository = locate_in_repository(Path(given.folder)) if given.folder else None
+    if given.folder and not given.is_commit:
+        defaults.repository = locate_project(Path(given.folder), is_name_implied=given.is_name_implied)
     return DeployRequest.from_sources(given, defaults, overrides=overrides, profiles=profiles, encrypted={})
 
 

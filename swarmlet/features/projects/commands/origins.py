@@ -88,8 +88,24 @@ def is_blob(content: bytes, blob_id: str) -> bool:
     return _hash_blob(pointer.encode(), blob_id) == blob_id
 
 
-def locate_in_repository(folder: Path) -> RepositoryPlace | None:
-    """Return what identifies a directory in every clone of its repository, or None if Git knows of none."""
+def locate_project(folder: Path, *, is_name_implied: bool) -> RepositoryPlace | None:
+    """Return what identifies a directory on this machine, and in every clone of its repository if it has one."""
+    try:
+        inode = (folder.stat().st_ino, _read_creation_time(folder))
+    except OSError:
+        return None
+    place = _locate_in_repository(folder) or RepositoryPlace()
+    return place.model_copy(
+        update={
+            "directory": identify_directory(folder),
+            "machine": hashlib.sha256(b"swarmlet project\0" + _identify_machine()).hexdigest(),
+            "inode": hashlib.sha256(repr(inode).encode()).hexdigest(),
+            "is_name_implied": is_name_implied,
+        }
+    )
+
+
+def _locate_in_repository(folder: Path) -> RepositoryPlace | None:
     facts = run_git(folder, "rev-parse", "--is-shallow-repository", "--show-prefix")
     if facts is None:
         return None
@@ -105,7 +121,6 @@ def locate_in_repository(folder: Path) -> RepositoryPlace | None:
         first_commits=tuple((first_commits or "").split()[-MARKS_MAX:]),
         names=tuple(sorted(names)[:MARKS_MAX]),
         path=_make_valid(path)[:PATH_CHARACTERS_MAX],
-        directory=identify_directory(folder),
     )
 
 

@@ -2,16 +2,17 @@
 
 A stack is named after its directory by default, so two projects in directories called `app` meet in one stack. The same
 project, though, comes from other directories too: CI, a connected repository, a second computer. Git tells the two
-cases apart where it can. Otherwise a deploy from another directory must leave each service recognizable.
+cases apart where it can, and on one machine so does the directory itself. Otherwise a deploy from another directory
+must leave each service recognizable.
 """
 
 from collections.abc import Iterator, Set
-from contextlib import suppress
 from typing import NamedTuple
 
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.deployments import LAST_RELEASE_ID, SAVED_DATA, Risk, RiskKind
+from swarmlet.model.encrypted_fields import get_field_ciphertexts
 from swarmlet.model.ids import StackName
 from swarmlet.model.images import is_pushed
 from swarmlet.model.objects import Service
@@ -27,13 +28,15 @@ from swarmlet.workloads.encryption.templates import decrypt_spec
 RECORDING_LEVEL = 2
 """The feature level from which all members can read a source that has `ProjectInputs.repository`."""
 _OTHER_REPOSITORY = "These files are from another Git repository"
+_OTHER_DIRECTORY = "These files are in another directory of the same machine, and nothing shows that it is a clone"
 
 
 class _Origins(NamedTuple):
     """How the place that a deploy comes from relates to that of the current deployment."""
 
     is_same_project: bool
-    is_other_repository: bool
+    other_project_sign: str
+    """Why it is taken for another project whatever its services are, or ""."""
     earlier_folder: str
 
 
@@ -66,24 +69,21 @@ def find_displaced_services(
         return
 
     origins = _compare_origins(load_deployed_inputs(before, vault, stack), request)
-    cause = _OTHER_REPOSITORY if origins.is_other_repository else ""
+    cause = origins.other_project_sign
     for old, new in replaced:
         if cause or origins.is_same_project:
             break
-        with suppress(SecretUndecryptable):  # the key was lost in a restore, and only a deploy can repair the stack
-            old_spec = decrypt_spec(before, vault, old.id, old.spec)
-            new_spec = decrypt_spec(after, vault, new.id, new.spec)
-            cause = _describe_stranger(
-                old_spec, new_spec, are_two_folders=bool(origins.earlier_folder and request.folder)
-            )
+        old_spec = decrypt_spec(before, vault, old.id, old.spec)
+        new_spec = decrypt_spec(after, vault, new.id, new.spec)
+        cause = _describe_stranger(old_spec, new_spec, are_two_folders=bool(origins.earlier_folder and request.folder))
     if cause:
         yield _build_project_risk(stack, origins, cause)
 
     added = [service for service in list_services(after, stack) if service.id not in before.services]
+    # A stored command is only a placeholder, and that of a dry run's new service is plaintext.
+    new_specs = {new.id: decrypt_spec(after, vault, new.id, new.spec) for new in added}
     for service in removed:
-        # A stored command is only a placeholder, and that of a dry run's new service is plaintext.
         old_spec = decrypt_spec(before, vault, service.id, service.spec)
-        new_specs = {new.id: decrypt_spec(after, vault, new.id, new.spec) for new in added}
         successor = next((new for new in added if _runs_same_program(old_spec, new_specs[new.id])), None)
         if successor is not None and (origins.is_same_project or successor.revision == service.revision):
             added.remove(successor)  # it is only renamed
@@ -105,8 +105,8 @@ def _find_other_heir(
         if origins.is_same_project or list_written_volumes(after, service).isdisjoint(before.volumes):
             continue
         image = shorten_image(service.spec)
-        if origins.is_other_repository or image not in earlier_images:
-            cause = _OTHER_REPOSITORY if origins.is_other_repository else f"No service of it has run {image}"
+        if origins.other_project_sign or image not in earlier_images:
+            cause = origins.other_project_sign or f"No service of it has run {image}"
             yield _build_project_risk(stack, origins, cause)
             return
 
@@ -115,7 +115,7 @@ def _build_project_risk(stack: StackName, origins: _Origins, cause: str) -> Risk
     place = f" from {origins.earlier_folder}" if origins.earlier_folder else ""
     text = (
         f"{stack} was deployed{place}, and ANOTHER PROJECT seems to replace it and get its data. {cause}. If it is "
-        "another one, give it a 'name' in its Compose file"
+        "another one, give it its own 'name' in its Compose file"
     )
     return Risk(kind=RiskKind.OTHER_PROJECT, subject=stack, text=text)
 
@@ -126,7 +126,10 @@ def choose_recorded_place(
     """Return the repository to record in the source of a deployment. An edit keeps that of the edited source."""
     if state.active_feature_level < RECORDING_LEVEL:
         return None  # a source is encrypted, so the store cannot leave the field out
-    return load_deployed_inputs(state, vault, stack).repository if request.edits else request.repository
+    if request.edits:
+        return load_deployed_inputs(state, vault, stack).repository
+    # How the stack was named is no part of its source.
+    return request.repository and request.repository.model_copy(update={"is_name_implied": False})
 
 
 def _compare_origins(deployed: ProjectInputs, request: DeployRequest) -> _Origins:
@@ -134,10 +137,14 @@ def _compare_origins(deployed: ProjectInputs, request: DeployRequest) -> _Origin
     old = deployed.repository
     new = request.repository
     if old is None or new is None:
-        return _Origins(is_same_folder, False, deployed.folder)
+        return _Origins(is_same_folder, "", deployed.folder)
     if old.directory and old.directory == new.directory:
-        return _Origins(True, False, deployed.folder)
+        return _Origins(True, "", deployed.folder)
 
+    # A directory that was moved keeps its inode, and one that was made again keeps its path.
+    is_same_machine = bool(old.machine) and old.machine == new.machine
+    is_twin = is_same_machine and old.inode != new.inode and not is_same_folder and new.is_name_implied
+    twin_sign = _OTHER_DIRECTORY if is_twin else ""
     shares_name = not set(old.names).isdisjoint(new.names)
     if old.first_commits and new.first_commits:
         # Unrelated repositories can have one name, but a history can also be rewritten.
@@ -145,9 +152,11 @@ def _compare_origins(deployed: ProjectInputs, request: DeployRequest) -> _Origin
     elif old.names and new.names:
         is_same = shares_name
     else:
-        return _Origins(is_same_folder, False, deployed.folder)
+        return _Origins(is_same_folder, twin_sign, deployed.folder)
+    if not is_same:
+        return _Origins(False, _OTHER_REPOSITORY, deployed.folder)
     # One repository can have several projects.
-    return _Origins(is_same and old.path == new.path, not is_same, deployed.folder)
+    return _Origins(True, "", deployed.folder) if old.path == new.path else _Origins(False, twin_sign, deployed.folder)
 
 
 def _describe_stranger(old: ServiceSpec, new: ServiceSpec, *, are_two_folders: bool) -> str:
@@ -156,6 +165,8 @@ def _describe_stranger(old: ServiceSpec, new: ServiceSpec, *, are_two_folders: b
         return f"{old.name} runs {shorten_image(new)} instead of {shorten_image(old)}"
     if _share_nothing(_list_addresses(old), _list_addresses(new)):
         return f"{old.name} keeps none of its hosts and published ports"
+    if get_field_ciphertexts(old.template):
+        return ""  # the key was lost in a restore, and only a deploy can repair the stack
     if _share_nothing(old.template.environment.items(), new.template.environment.items()):
         if old.template.command != new.template.command:
             return f"{old.name} keeps neither its command nor any variable"

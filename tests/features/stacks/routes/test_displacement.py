@@ -1,12 +1,17 @@
 """A deploy is held if it removes running services or belongs to another project, but not for where it comes from."""
 
+import asyncio
 import json
 import re
 import shutil
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from swarmlet.main.cli import app
+from swarmlet.model.secrets import STATE_KEYS
+from tests.api.api_builders import cli_environment
 from tests.features.projects.test_origins import git
 from tests.features.stacks.routes.test_project_paths import Project, project  # noqa: F401
 
@@ -145,3 +150,43 @@ async def test_other_project_of_the_same_repository_is_held(project: Project) ->
     project.folder /= "wiki"
 
     assert await find_risks(project, SWAPPED) == ["other-project:shop"]
+
+
+async def test_stack_whose_key_is_lost_is_repaired_unasked(project: Project) -> None:
+    bot = DATABASE | {"command": "serve", "environment": {"SITE": "a.example.org"}}
+    await find_risks(project, {"bot": bot, "mailer": SHOP["mailer"] | {"command": "send"}})
+    for stored in list(project.state.tables[STATE_KEYS].objects.values()):
+        await project.agent.consensus.submit(stored.build_delete())
+
+    assert await find_risks(project, {"bot": bot, "mailer": SHOP["mailer"] | {"command": "send"}}) == []
+    assert await find_risks(project, {"bot": bot, "new": {"image": "new"}}) == ["removes-services:mailer"]
+
+
+async def deploy_implied(project: Project, services: dict[str, Any]) -> list[str]:
+    """Deploy without naming the stack, and return the ids of the risks that hold it."""
+    write(project, services)
+    arguments = ["deploy", "--detach", "--no-snapshot", "-f", str(project.folder / "compose.yaml")]
+    result = await asyncio.to_thread(CliRunner().invoke, app, arguments, env=cli_environment(project.api))
+    risk_ids = re.findall(r"^risk (\S+)", result.output, re.MULTILINE)
+    assert result.exit_code == (3 if risk_ids else 0), result.output
+    return risk_ids
+
+
+async def test_twin_directory_on_the_same_machine_is_held_unless_it_names_the_stack(project: Project) -> None:
+    root = project.folder
+    project.folder = root / "a" / "shop"
+    assert await deploy_implied(project, SHOP) == []
+    project.folder = root / "b" / "shop"
+
+    assert await deploy_implied(project, EDITED) == ["other-project:shop"]
+    assert await find_risks(project, EDITED) == []
+    assert await deploy_implied(project, SHOP) == []
+
+
+async def test_moved_directory_is_no_twin(project: Project) -> None:
+    root = project.folder
+    project.folder = root / "a" / "shop"
+    assert await deploy_implied(project, SHOP) == []
+    project.folder = (root / "a").rename(root / "b") / "shop"
+
+    assert await deploy_implied(project, EDITED) == []
