@@ -250,7 +250,7 @@ def format_urls(snapshot: ClusterSnapshot, spec: ServiceSpec) -> Iterator[str]:
         scheme, port, default_port = ("https", snapshot.https_port, 443) if is_secure else ("http", plain_port, 80)
         if port and not policy.is_denied:
             port_suffix = "" if port == default_port else f":{port}"
-            yield f"{scheme}://{route.host or '*'}{port_suffix}{route.path}"
+            yield f"{scheme}://{route.host or '*'}{port_suffix}{route.shown_path}"
 
 
 def describe_nodes_pinned_by_volumes(snapshot: ClusterSnapshot, service: Service) -> str:

@@ -31,8 +31,9 @@ _NEEDS_NO_QUOTES = re.compile(r"(?i)(?!(true|false|null|y|yes|n|no|on|off)$)(\.*
 _FREE_TEXT_KEY = re.compile(
     r"\.(command|entrypoint|test|environment|args|labels|annotations|content|options|driver_opts|request|response)$"
     r"|\.(pre_start|post_start|pre_stop)"
+    r"|\.x-swarmlet\..*\.(path|exact|starts_with|url|redirect|pattern|replacement)$"
 )
-"""Matches the keys whose values swarmlet passes on as they are, and which can therefore hold any credential."""
+"""Matches the keys whose values swarmlet passes on as they are, and those of URLs. They can hold any credential."""
 STRING_TAG = "tag:yaml.org,2002:str"
 _UNLIMITED_WIDTH = 2**30
 

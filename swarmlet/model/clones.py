@@ -83,6 +83,7 @@ class OriginalRoute(FrozenModel):
     port: int
     policy: HttpPolicy
     """How the route matches, forwards and refuses requests. If the clone cannot serve the route, it denies all."""
+    is_path_private: bool = False
 
 
 class PasswordRotation(FrozenModel):

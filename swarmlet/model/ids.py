@@ -24,6 +24,9 @@ RevisionHash = NewType("RevisionHash", str)
 API_PORT = 8420
 PEER_PORT = 8421
 
+HIDDEN_PATH = "/(hidden)"
+"""Stands for the path of a URL that may be a credential."""
+
 PRIVATE_NETWORKS = (
     "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16",
     "fc00::/7", "fe80::/10", "::1/128",

@@ -8,6 +8,7 @@ stored, is hidden.
 
 import re
 from collections.abc import Collection, Iterable, Mapping
+from urllib.parse import unquote
 
 from typing_extensions import override
 
@@ -37,6 +38,15 @@ class WrittenValues:
         """Return whether a file has each line of a value, and not merely as a part of a longer word."""
         lines = filter(None, map(str.strip, value.splitlines()))
         return all(self._has_match(re.compile(rf"(?:{_match_escaped(line)})(?!\w)")) for line in lines)
+
+    def has_path(self, path: str) -> bool:
+        """Return whether a file has each segment of a URL's path, with or without its percent-encoding."""
+        return all(self.has_text(segment) or self.has_text(unquote(segment)) for segment in path.split("/"))
+
+    @property
+    def is_known(self) -> bool:
+        """Whether there is any file."""
+        return bool(self._text)
 
     def _has_match(self, pattern: re.Pattern[str]) -> bool:
         # The start of a word is checked here, because a lookbehind would disable the fast search for a literal prefix.

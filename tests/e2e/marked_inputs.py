@@ -71,7 +71,7 @@ EVERYTHING = {
     "depends_on": {HELPER: {"condition": "service_started", "required": False, "restart": True}},
     "links": [f"{HELPER}:{public('link')}"],
     "networks": {NETWORK: {"aliases": [public("alias")]}},
-    "ports": [{"target": 80, "published": 18080, "name": public("port")}],
+    "ports": [{"target": 81, "published": 18080, "name": public("port")}],
     "devices": [f"/dev/{public('device')}:/dev/{public('devicetarget')}"],
     "security_opt": [
         f"seccomp=/etc/{public('seccomp')}",

@@ -238,7 +238,7 @@ class Ingress:
     def collect_metrics(self) -> list[RouteMetrics]:
         """Return the metrics of all routes that have served requests."""
         return [
-            RouteMetrics(rule.host, rule.path, rule.service, *dispatcher.active.metrics.snapshot)
+            RouteMetrics(rule.host, rule.shown_path, rule.service, *dispatcher.active.metrics.snapshot)
             for rule, dispatcher in self._dispatchers.items()
             if dispatcher.active.metrics.seconds > 0  # the total latency, which is 0 until the first request
         ]

@@ -25,6 +25,15 @@ class HasRule(Protocol):
 T = TypeVar("T", bound=HasRule)
 
 
+def list_typical_paths(rule: Rule) -> list[bytes]:
+    """Return a path of each kind that a rule matches. A NUL keeps them apart from more specific rules."""
+    path = unquote_to_bytes(rule.path)
+    if rule.is_exact:
+        return [path]
+    path_below = path.rstrip(b"/") + b"/\0"
+    return [path_below, path + b"\0"] if rule.is_string_prefix else [path_below]
+
+
 class _HostRules(Generic[T]):
     """The rules of one host or wildcard pattern."""
 

@@ -6,7 +6,7 @@ last, with a default that preserves the previous behavior (`table.trim_default_f
 
 from typing import NamedTuple
 
-from swarmlet.model.ids import ServiceId, stack_of
+from swarmlet.model.ids import HIDDEN_PATH, ServiceId, stack_of
 
 ANY_HOST = "*"
 
@@ -113,6 +113,13 @@ class Rule(NamedTuple):
     """
     stack_created: int = 0
     """The store revision at which the stack was created, which tells it from an earlier stack of the same name."""
+    is_path_private: bool = False
+    """The path may be a credential."""
+
+    @property
+    def shown_path(self) -> str:
+        """The path for metrics and messages."""
+        return HIDDEN_PATH if self.is_path_private else self.path
 
     @property
     def stack(self) -> str:

@@ -106,7 +106,8 @@ async def replay(
     used_rules = {router.find_rule(URL(request.url, encoded=True)) for request in pages if request.port is None}
     if not used_rules.issuperset(router.rules):
         not_checked.append("routes that no known request matches")
-    return Responses(pages, assets, tuple(not_checked))
+    private_paths = tuple(rule.path for rule in router.rules if rule.is_path_private)
+    return Responses(pages, assets, tuple(not_checked), private_paths)
 
 
 async def _fetch_samples(

@@ -96,6 +96,8 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "LastCrash.is_login_refused": VersionedFeature(2, "refused logins", instead=DowngradeAction.DEFAULT),
     "Deployment.watch": VersionedFeature(2, "the automatic restore", instead=DowngradeAction.DEFAULT),
     "ServiceSpec.host_mode_ports": VersionedFeature(2, "a port with 'mode: host'"),
+    "HttpRoute.is_path_private": VersionedFeature(2, "hidden paths", instead=DowngradeAction.DEFAULT),
+    "OriginalRoute.is_path_private": VersionedFeature(2, "hidden paths", instead=DowngradeAction.DEFAULT),
     "RiskKind.opens-access": VersionedFeature(2, "a deploy that may open routes"),
     "StackVariables.unset_names": VersionedFeature(2, "unset variables", instead=DowngradeAction.DEFAULT),
     "StackVariables.waivers": VersionedFeature(2, "a variable's return to its default"),

@@ -6,6 +6,7 @@ from typing import Annotated
 from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.ids import HIDDEN_PATH
 from swarmlet.model.texts import EncryptedSpecText, PublicKeyMaterial, PublicLocation, PublicName
 
 Port = Annotated[int, Field(ge=1, le=65535)]
@@ -163,3 +164,15 @@ class HttpRoute(FrozenModel):
     """None if nodes do not serve the route; it is then used only for exports."""
     source_host: PublicLocation | None = None
     """In a copy of a stack: the host name in the Compose file, from which the copy's `host` was derived."""
+    is_path_private: bool = False
+    """No Compose file spells out the path. It comes from a variable, and may be a credential, as for a webhook."""
+
+    @property
+    def shown_path(self) -> str:
+        """The path for views and messages."""
+        return HIDDEN_PATH if self.is_path_private else self.path
+
+    @property
+    def label(self) -> str:
+        """The host and the path, for views and messages."""
+        return (self.host or "*") + self.shown_path

@@ -76,7 +76,7 @@ def find_middleware_conflicts(
     """Yield the rules that would serve requests by themselves, but deny them all with their shared middlewares."""
     for service, rule in rules:
         if not rule.denial and (denial := apply_shared_middlewares(rule, shared).denial):
-            yield MiddlewareConflict(service, rule.host + rule.path, denial)
+            yield MiddlewareConflict(service, rule.host + rule.shown_path, denial)
 
 
 def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy: HttpPolicy) -> Rule:
@@ -101,6 +101,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
         middlewares=policy.middlewares,
         owner="" if policy.is_proxied else service,  # a proxied rule names its service in its backend
         original_hosts=policy.original_hosts,
+        is_path_private=route.is_path_private,
     )
     # With a network policy, only the client addresses that it allows on the route's port are served.
     if spec.allow_from is not None:

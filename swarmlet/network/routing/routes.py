@@ -225,7 +225,7 @@ class RouteTableBuilder:
                 # The first service to claim a host and path becomes its owner.
                 owner, _ = rules.setdefault((rule.host, rule.path, rule.is_exact), (service, rule))
                 if owner != service:
-                    conflicts.append(RuleConflict(rule.host + rule.path, winner=owner, refused=service))
+                    conflicts.append(RuleConflict(rule.host + rule.shown_path, winner=owner, refused=service))
 
         by_service_id = sorted(self._routing_by_service.items())
         records = tuple(routing.service_record for _, routing in by_service_id if routing.service_record is not None)

@@ -163,7 +163,8 @@ async def _http_get(endpoint: Endpoint, path: str, proxy_header: bytes, output: 
         return ProbeVerdict.FAILED, f"no HTTP response from port {endpoint.target_port}"
     if 200 <= int(status) < 400:
         return ProbeVerdict.PASSED, ""
-    message = f"GET {path.partition('?')[0]} returned {status} {responses.get(int(status), '')}"
+    # Viewers read this message, and the path may come from a variable.
+    message = f"GET returned {status} {responses.get(int(status), '')}"
     return ProbeVerdict.FAILED, message.strip()
 
 

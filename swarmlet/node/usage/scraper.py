@@ -17,13 +17,14 @@ from msgspec import Struct, field
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.encrypted_fields import TextSource, is_encrypted_text
-from swarmlet.model.ids import TaskId
+from swarmlet.model.ids import HIDDEN_PATH, TaskId
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.quantities import format_size
 from swarmlet.model.service.autoscale import PrometheusMetric
 from swarmlet.node.usage.meter import MetricReading, TaskMetricKey
 
 REQUEST_TIMEOUT_S = 2.0
+USUAL_PATH = "/metrics"
 PAGE_BYTES_MAX = 1 << 20
 SERIES_MAX = 1_000
 LINE_CHARS_MAX = 4_096
@@ -134,13 +135,13 @@ async def _fetch_page(session: aiohttp.ClientSession, endpoints: Sequence[Endpoi
     endpoint = next((candidate for candidate in endpoints if candidate.target_port == port), None)
     if endpoint is None:
         raise MetricUnreadable(f"port {port} has no address yet")
-    path_without_query = path.partition("?")[0]
+    shown_path = USUAL_PATH if path.partition("?")[0] == USUAL_PATH else HIDDEN_PATH  # it may come from a variable
     try:
         url = f"http://{Address(endpoint.host, endpoint.port)}{path}"
         async with session.get(url, allow_redirects=False) as response:
             if response.status != 200:
-                raise MetricUnreadable(f"GET {path_without_query} on port {port} returned {response.status}")
-            return (await _read_limited_body(response, path_without_query)).decode(errors="replace")
+                raise MetricUnreadable(f"GET {shown_path} on port {port} returned {response.status}")
+            return (await _read_limited_body(response, shown_path)).decode(errors="replace")
     except TimeoutError:
         raise MetricUnreadable(f"no response on port {port} within {REQUEST_TIMEOUT_S:g} s") from None
     except aiohttp.ClientConnectorError as error:

@@ -175,7 +175,7 @@ FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
     },
     ConnectionLimits: _keep("count_max idle_s udp_idle_s"),
     HttpRoute: {
-        **_keep("path port"),
+        **_keep("path port is_path_private"),
         **_rewrite("host", _RENAMED),
         **_rewrite("source_host", "It records the original's host, whose routes restrict the copied route."),
         **_rewrite("policy", _NESTED),

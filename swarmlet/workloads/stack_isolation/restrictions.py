@@ -106,6 +106,7 @@ class RouteRecorder:
             service=service,
             port=route.port,
             policy=add_restrictions(routing, restrictions),
+            is_path_private=route.is_path_private,
         )
 
     def _find_restrictions(self, spec: ServiceSpec, route: HttpRoute, policy: HttpPolicy) -> HttpPolicy:

@@ -428,7 +428,8 @@ def _split_routes(
             "is_string_prefix": original_route.policy.is_string_prefix,
         }
         base_route = broader_route or routes[0]
-        route = base_route.route.model_copy(update={"path": original_route.path})
+        is_private = original_route.is_path_private
+        route = base_route.route.model_copy(update={"path": original_route.path, "is_path_private": is_private})
         yield _CopiedRoute(base_route.service, route, policy.model_copy(update=matching))
 
 

@@ -17,6 +17,7 @@ from swarmlet.features.rehearsals import routing, task_http
 from swarmlet.features.rehearsals.core.responses import (
     Request,
     RequestSet,
+    Response,
     ResponseComparison,
     Responses,
     compare_responses,
@@ -230,3 +231,12 @@ async def test_a_fault_of_the_node_is_not_a_response(clone: Clone, monkeypatch: 
     clone.place(BOB)
     with pytest.raises(SwarmletError):
         await clone.replay(PAGES, PAGES)
+
+
+def test_finding_hides_the_path_of_a_route_that_comes_from_a_variable() -> None:
+    request = Request("https://shop.test/SECRET/orders")
+    before = Responses({request: Response(200)}, private_paths=("/SECRET",))
+
+    (finding,) = compare_responses([before], Responses({request: Response(500)})).findings
+
+    assert "GET /(hidden)/orders" in repr(finding) and "SECRET" not in repr(finding)

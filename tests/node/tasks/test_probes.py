@@ -73,8 +73,8 @@ async def test_probe_sends_a_local_proxy_protocol_header_when_configured() -> No
     [
         (b"HTTP/1.0 200 OK\r\n", ProbeVerdict.PASSED, ""),
         (b"HTTP/1.1 302 Found\r\n", ProbeVerdict.PASSED, ""),
-        (b"HTTP/1.1 503 Service Unavailable\r\n", ProbeVerdict.FAILED, "GET / returned 503 Service Unavailable"),
-        (b"HTTP/1.1 404\r\n", ProbeVerdict.FAILED, "GET / returned 404 Not Found"),
+        (b"HTTP/1.1 503 Service Unavailable\r\n", ProbeVerdict.FAILED, "GET returned 503 Service Unavailable"),
+        (b"HTTP/1.1 404\r\n", ProbeVerdict.FAILED, "GET returned 404 Not Found"),
         (b"SSH-2.0-OpenSSH\r\n", ProbeVerdict.FAILED, "no HTTP response from port 80"),
         (b"x" * 10_000 + b"\n", ProbeVerdict.FAILED, "no HTTP response from port 80"),
         (b"", ProbeVerdict.FAILED, "no HTTP response from port 80"),
@@ -190,16 +190,16 @@ async def test_failed_response_is_kept_verbatim_without_headers() -> None:
         answer = await run_probe(RunProbe(7, HttpProbe(port=80), ContainerId("c"), endpoint, 5.0), FakeRuntime(), 1.0)
 
     assert (answer.message, answer.output) == (
-        "GET / returned 503 Service Unavailable",
+        "GET returned 503 Service Unavailable",
         "HTTP/1.1 503 Busy\nno database",
     )
 
 
-async def test_t6_12_a_message_quotes_no_query_string_or_reason_phrase() -> None:
+async def test_t6_12_a_message_quotes_no_path_query_or_reason_phrase() -> None:
     async with a_server(b"HTTP/1.1 500 hunter2\r\n") as (endpoint, _):
-        answer = await _probe(HttpProbe(port=80, path="/h?token=hunter2"), endpoint)
+        answer = await _probe(HttpProbe(port=80, path="/hunter2?token=hunter2"), endpoint)
 
-    assert answer == (ProbeVerdict.FAILED, "GET /h returned 500 Internal Server Error")
+    assert answer == (ProbeVerdict.FAILED, "GET returned 500 Internal Server Error")
 
 
 @pytest.mark.parametrize("argv", [("check", "hunter2"), ("check hunter2",), ("PASSWORD=hunter2 check",)])

@@ -202,7 +202,7 @@ async def test_a_problem_quotes_no_query_string(served: Served) -> None:
 
     found = await served.scraped(WAITING.model_copy(update={"path": "/m?token=hunter2"}))
 
-    assert found.problems == {ONE: "GET /m on port 9100 returned 404"}
+    assert found.problems == {ONE: "GET /(hidden) on port 9100 returned 404"}
 
 
 @pytest.mark.parametrize(("stack", "requested_paths"), [("shop", ["/hidden"]), ("blog", [])])

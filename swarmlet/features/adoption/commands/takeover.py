@@ -238,6 +238,9 @@ def _build_request(
     anonymous_names = sorted(copy.volume for copy in project.plan.copies if copy.is_anonymous)
     request.accepted_risks = [f"{RiskKind.DETACHES_DATA}:{name}" for name in anonymous_names]
     request.accepted_risks.append(f"{RiskKind.OPENS_ACCESS}:{project.stack}")  # the adoption's own plan has asked
+    # A port that leads past a route's login has done so under Docker too.
+    routed_names = [name for name, spec in parsed.services.items() if spec.ingress]
+    request.accepted_risks += [f"{RiskKind.OPENS_ACCESS}:{project.stack}.{name}" for name in routed_names]
     request.based_on = 0
     request.snapshot = False  # Docker's data is the state to return to
     return request

@@ -15,6 +15,7 @@ from swarmlet.features.ingress.schema.ingress import (
     IngressRouteView,
     IngressView,
 )
+from swarmlet.model.access import Permission
 from swarmlet.model.certificates import Certificate
 from swarmlet.model.ids import is_private_address
 from swarmlet.model.objects import DesiredTaskState, Service
@@ -35,7 +36,8 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
     route_views: list[IngressRouteView] = []
     for service_id, stored in sorted(snapshot.state.services.items()):
         if call.principal.can_read(service_id):
-            route_views += _route_views(snapshot, stored.value, certificates, acme)
+            may_inspect = call.principal.has_permission(Permission.INSPECT, stored.value.stack)
+            route_views += _route_views(snapshot, stored.value, certificates, acme, may_inspect=may_inspect)
 
     # DNS records should point only to nodes that accept connections and are not being drained.
     nodes = _ingress_nodes(snapshot)
@@ -72,7 +74,12 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
 
 
 def _route_views(
-    snapshot: ClusterSnapshot, service: Service, certificates: Mapping[str, Certificate], acme: AcmeSettings
+    snapshot: ClusterSnapshot,
+    service: Service,
+    certificates: Mapping[str, Certificate],
+    acme: AcmeSettings,
+    *,
+    may_inspect: bool,
 ) -> Iterator[IngressRouteView]:
     """Yield a view of each of the service's ingress routes, with its task counts and certificate."""
     desired_tasks = [
@@ -85,7 +92,7 @@ def _route_views(
             trust = _describe_trust(snapshot, route.host, certificate, acme)
         yield IngressRouteView(
             host=route.host or ANY_HOST,
-            path=route.path,
+            path=route.path if may_inspect else route.shown_path,
             exact=policy.is_exact,
             service=service.id,
             port=route.port,

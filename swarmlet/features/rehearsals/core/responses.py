@@ -11,9 +11,10 @@ from enum import StrEnum
 from urllib.parse import urlsplit
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmlet.features.rehearsals.core.assets import is_build_output
-from swarmlet.model.ids import StackName
+from swarmlet.model.ids import HIDDEN_PATH, StackName
 from swarmlet.model.rehearsals import Finding, FindingKind
 
 UNGROUPED_MAX = 3
@@ -107,6 +108,8 @@ class Responses(Struct, frozen=True):
     assets: Mapping[Request, Response] = {}
     """The scripts and styles that this release's own pages reference."""
     not_checked: tuple[str, ...] = ()
+    private_paths: tuple[str, ...] = ()
+    """The paths of routes that no finding may show."""
 
 
 class ResponseComparison(Struct, frozen=True):
@@ -145,7 +148,10 @@ def compare_responses(baselines: Sequence[Responses], after: Responses) -> Respo
     not_checked = list(after.not_checked)
     for omission, count in omissions.items():
         not_checked.append(f"{count} {'path' if count == 1 else 'paths'} {omission}")
-    findings = _list_findings(baselines, before, after)
+    private_paths = list(after.private_paths)
+    for baseline in baselines:
+        private_paths += baseline.private_paths
+    findings = _list_findings(baselines, before, replace(after, private_paths=tuple(private_paths)))
     is_baseline_broken = all(map(_is_baseline_broken, baselines))
     return ResponseComparison(findings, len(compared), is_broken, is_baseline_broken, tuple(not_checked))
 
@@ -198,7 +204,7 @@ def _list_findings(
     replaced: dict[str, str] = {}
     for request, old in before.items():
         new = after.by_request[request]
-        change = _describe_change(request, old, new, catch_all_pages)
+        change = _describe_change(request, old, new, catch_all_pages, after.private_paths)
         if not change:
             continue
         path = _get_path(request.url)
@@ -218,7 +224,9 @@ def _list_findings(
     return (*_group(FindingKind.BREAKS_REQUESTS, broken), *_group(FindingKind.NOTE, replaced))
 
 
-def _describe_change(request: Request, old: Response, new: Response, catch_all_pages: set[str]) -> str:
+def _describe_change(
+    request: Request, old: Response, new: Response, catch_all_pages: set[str], private_paths: Sequence[str]
+) -> str:
     """Describe how a response has become worse, or return an empty string."""
     needed_login = _needs_login(request, old)
     needs_login = _needs_login(request, new)
@@ -237,7 +245,7 @@ def _describe_change(request: Request, old: Response, new: Response, catch_all_p
         return ""
     reaches_installer = _INSTALLER.search(destination) and not _INSTALLER.search(_get_destination(request, old))
     if has_moved and (destination in catch_all_pages or reaches_installer):
-        return f"{old.status} → redirect to {destination[:PATH_CHARS_MAX]}"
+        return f"{old.status} → redirect to {_hide_private_paths(destination, private_paths)[:PATH_CHARS_MAX]}"
     if is_closed and not was_closed and not old.has_password_field:
         return f"{old.status} → needs a login"
     has_lost_content = old.is_success and not old.is_empty and new.status == 200 and new.is_empty
@@ -289,10 +297,15 @@ def _get_destination(request: Request, response: Response) -> str:
     return _get_path(response.redirected_to or request.url)
 
 
+def _hide_private_paths(path: str, private_paths: Sequence[str]) -> str:
+    prefixes = [private.rstrip("/") for private in private_paths if path.startswith(private.rstrip("/"))]
+    return HIDDEN_PATH + path.removeprefix(max(prefixes, key=len)) if prefixes else path
+
+
 def _describe_request(request: Request, responses: Responses) -> str:
     """Name a request by its path, and by its host or port if the stack has several."""
     url = urlsplit(request.url)
-    path = url.path[:PATH_CHARS_MAX]
+    path = _hide_private_paths(url.path, responses.private_paths)[:PATH_CHARS_MAX]
     origins = {other.port or urlsplit(other.url).hostname for other in responses.by_request if other.is_own_path}
     if len(origins) <= 1:
         return f"GET {path}"

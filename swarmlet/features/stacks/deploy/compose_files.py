@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -10,6 +11,7 @@ from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.errors import SwarmletError
 from swarmlet.features.ingress.certificates.imports import ValidatedCertificate
 from swarmlet.model.objects import SERVICES, STACKS
+from swarmlet.model.written_values import WrittenValues
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
 
 if TYPE_CHECKING:
@@ -59,7 +61,19 @@ async def parse_files(files: "UntrustedFiles") -> tuple["ParsedStack", Sequence[
     if result.stack is None:
         refusals = [_file_refusal(files.stack, place, key_path, text) for place, key_path, text in result.errors]
         raise AdmissionError(*refusals)
-    return result.stack, result.certificates
+    return await asyncio.to_thread(_mark_private_paths, result.stack), result.certificates
+
+
+def _mark_private_paths(parsed: "ParsedStack") -> "ParsedStack":
+    """Mark the routes whose paths come from variables, so that views can hide them without reading the source."""
+    written = WrittenValues(parsed.compose_texts)
+    services = {}
+    for name, spec in parsed.services.items():
+        routes = [
+            route.model_copy(update={"is_path_private": not written.has_path(route.path)}) for route in spec.ingress
+        ]
+        services[name] = spec.model_copy(update={"ingress": tuple(routes)})
+    return replace(parsed, services=services)
 
 
 async def add_source_locations(refused: AdmissionError, files: "UntrustedFiles") -> AdmissionError:

@@ -70,10 +70,11 @@ def get_declared(snapshot: ClusterSnapshot, call: Call[None, endpoints.ConfigQue
     service = service_from_path(call, snapshot.state)
     vault = call.agent.vault
     written: WrittenValues = ALL_VALUES
-    if call.query.mask:
+    may_inspect = call.principal.has_permission(Permission.INSPECT, service.stack)
+    if call.query.mask or not may_inspect:
         written = load_written_values(snapshot.state, vault, snapshot.state.list_activated_deployments(service.stack))
     fields = declared_fields(decrypt_spec(snapshot.state, vault, service.id, service.spec), written)
-    if not call.principal.has_permission(Permission.INSPECT, service.stack):
+    if not may_inspect:
         fields = {key: value if key.startswith(VIEWER_VISIBLE_KEYS) else HIDDEN for key, value in fields.items()}
     return schema.ServiceConfigView(id=service.id, fields=fields)
 

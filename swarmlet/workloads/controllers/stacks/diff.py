@@ -9,7 +9,7 @@
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import Any
 
@@ -22,7 +22,7 @@ from swarmlet.model.encrypted_fields import (
     get_field_ciphertexts,
     is_encrypted_text,
 )
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import HIDDEN_PATH, ServiceId
 from swarmlet.model.mount_options import convert_option_values
 from swarmlet.model.objects import Service
 from swarmlet.model.redaction import HIDDEN, SOUNDS_SECRET, redact
@@ -125,7 +125,8 @@ def diff_services(
 def declared_fields(spec: ServiceSpec, written: WrittenValues) -> dict[str, str]:
     """Return the service's non-default fields by their Compose names, with secrets redacted."""
     defaults = ServiceSpec(name=spec.name, template=TaskTemplate(image=NO_IMAGE))
-    changes = _diff_values("", _to_dict(defaults), _to_dict(spec), written)
+    stand_ins = _name_hidden_paths(spec.ingress, written)
+    changes = _diff_values("", _to_dict(defaults, stand_ins), _to_dict(spec, stand_ins), written)
     return {change.key: change.after for change in changes if change.after is not None}
 
 
@@ -138,7 +139,8 @@ def diff_service_specs(
     if old.template.image == new.template.image and old.written_image != new.written_image:
         changes.append(FieldChange("image", old.image_as_written, new.image_as_written))
 
-    changes += _diff_values("", _to_dict(old), _to_dict(new), written)
+    stand_ins = _name_hidden_paths((*old.ingress, *new.ingress), written)
+    changes += _diff_values("", _to_dict(old, stand_ins), _to_dict(new, stand_ins), written)
 
     # An encrypted field's values cannot be shown, so report only that its ciphertext has changed.
     old_ciphertexts = get_field_ciphertexts(old.template)
@@ -183,8 +185,19 @@ def _diff_service(
     return ServiceChange(id_, action, old, new, fields)
 
 
-def _to_dict(spec: ServiceSpec) -> dict[str, Any]:
-    """Return a spec as JSON values to compare, without ciphertexts and internal fields."""
+def _name_hidden_paths(routes: Iterable[HttpRoute], written: WrittenValues) -> dict[str, str]:
+    """Return a distinct stand-in for each path that may come from a variable, since paths are in the fields' names."""
+    stand_ins: dict[str, str] = {}
+    for route in routes:
+        # Version 0.1.0 has marked no route, so the files decide wherever they are known.
+        is_hidden = (route.is_path_private or written.is_known) and not written.has_path(route.path)
+        if is_hidden and route.path not in stand_ins:
+            stand_ins[route.path] = f"/(hidden {len(stand_ins) + 1})" if stand_ins else HIDDEN_PATH
+    return stand_ins
+
+
+def _to_dict(spec: ServiceSpec, stand_ins: Mapping[str, str]) -> dict[str, Any]:
+    """Return a spec as JSON values to compare, without ciphertexts, internal fields and the paths in `stand_ins`."""
     spec = convert_sensitive_texts(spec, _mark_free_text)
     spec = spec.with_mounts(map(_mark_mount_options, spec.template.mounts))
     ciphertext_fields = {field.ciphertext_field for field in SensitiveField}
@@ -206,7 +219,7 @@ def _to_dict(spec: ServiceSpec) -> dict[str, Any]:
         options[name] = _convert_texts(options[name], _mark_free_text)
 
     # Ingress routes are added separately, so that they are compared by host and path instead of by position.
-    values["ingress"] = dict(map(_describe_route, spec.ingress))
+    values["ingress"] = dict(_describe_route(route, stand_ins) for route in spec.ingress)
     return values
 
 
@@ -250,9 +263,9 @@ def _hide_unwritten(path: str, value: Any, written: WrittenValues) -> Any:
     return _convert_texts(value, reveal)
 
 
-def _describe_route(route: HttpRoute) -> tuple[str, dict[str, Any]]:
+def _describe_route(route: HttpRoute, stand_ins: Mapping[str, str]) -> tuple[str, dict[str, Any]]:
     """Return a route's host and path, and its settings."""
-    location = (route.host or "*") + route.path
+    location = (route.host or "*") + stand_ins.get(route.path, route.path)
     settings: dict[str, Any] = {"port": route.port}
     if route.policy is not None:
         if route.policy.is_exact:

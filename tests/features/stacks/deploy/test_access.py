@@ -91,6 +91,72 @@ async def test_protected_path_does_not_fall_to_an_open_route(cluster: Cluster) -
     assert await cluster.deploy("wiki", web={"x-swarmlet": {"ingress": [site | {"path": "/ad"}]}}) == []
 
 
+async def test_rest_of_a_protected_string_prefix_does_not_fall_to_an_open_route(cluster: Cluster) -> None:
+    """Traefik's prefix `/admin` also covers `/admin.php`, and a route's own does not."""
+    rules = (
+        "traefik.http.routers.admin.rule=Host(`wiki.example.org`) && PathPrefix(`/admin`)",
+        "traefik.http.routers.admin.middlewares=office",
+        "traefik.http.middlewares.office.ipallowlist.sourcerange=192.0.2.0/24",
+    )
+    assert await cluster.deploy("wiki", "opens-access:wiki", web=labelled("wiki", extra=rules)) == []
+
+    site = {"host": "wiki.example.org"}
+    routes = [site, site | {"path": "/admin"} | OFFICE]
+    assert await cluster.deploy("wiki", web={"x-swarmlet": {"ingress": routes}}) == ["opens-access:wiki.web"]
+
+
+PUBLISHED = {"ports": ["15232:5232"]}
+
+
+@pytest.mark.parametrize("restriction", [LOGIN, OFFICE, {"internal": True}])
+async def test_port_that_bypasses_a_restricted_route_is_held_once(cluster: Cluster, restriction: Any) -> None:
+    guarded = routed(port=5232, **restriction)
+    assert await cluster.deploy("cal", web=guarded | PUBLISHED) == ["opens-access:cal.web"]
+    assert await cluster.deploy("cal", web=guarded) == []
+    assert await cluster.deploy("cal", web=guarded | {"ports": ["0.0.0.0:15232:5232"]}) == ["opens-access:cal.web"]
+
+    assert await cluster.deploy("cal", "opens-access:cal.web", web=guarded | PUBLISHED) == []
+    assert await cluster.deploy("cal", web=guarded | PUBLISHED) == []
+    assert await cluster.deploy("cal", web=guarded | {"ports": ["15233:5232"], "image": "web:2"}) == []
+
+
+async def test_restricted_or_unrelated_port_bypasses_nothing(cluster: Cluster) -> None:
+    guarded = routed(port=5232, **LOGIN)
+    for port in ("127.0.0.1:15232:5232", "[::1]:15232:5232", "10.1.2.3:15232:5232", "15232:5232/udp", "15232:22"):
+        assert await cluster.deploy("cal", web=guarded | {"ports": [port]}) == []
+
+    assert await cluster.deploy("cal", web=PUBLISHED | {"x-swarmlet": guarded["x-swarmlet"] | OFFICE}) == []
+    assert await cluster.deploy("cal", web=PUBLISHED | guarded) == ["opens-access:cal.web"]
+
+
+async def test_port_of_a_shared_network_bypasses_a_restricted_route(cluster: Cluster) -> None:
+    guarded = routed(port=5232, **LOGIN)
+    member = guarded | {"network_mode": "service:vpn"}
+    assert await cluster.deploy("cal", vpn=PUBLISHED, web=member) == ["opens-access:cal.web"]
+
+    await cluster.api.patch("/v1/policies/_cluster", json={"level": "privileged"})
+    assert await cluster.deploy("cal", web=guarded | {"network_mode": "host"}) == ["opens-access:cal.web"]
+
+
+async def test_port_does_not_bypass_a_shared_middleware_unasked(cluster: Cluster) -> None:
+    assert await cluster.deploy("cal", web=routed(port=5232) | PUBLISHED) == []
+    assert await cluster.deploy("auth", auth=defining(**LOGIN)) == ["opens-access:cal.web"]
+
+    assert await cluster.deploy("auth", auth=defining(default=False, **LOGIN)) == []
+    assert await cluster.deploy("cal", web=routed(port=5232, middlewares=["sso"]) | PUBLISHED) == [
+        "opens-access:cal.web"
+    ]
+
+
+async def test_rollback_to_a_bypassing_port_needs_its_risk_accepted(cluster: Cluster) -> None:
+    await cluster.deploy("cal", "opens-access:cal.web", web=routed(port=5232, **LOGIN) | PUBLISHED)
+    await cluster.deploy("cal", web=routed(port=5232, **LOGIN))
+
+    refused = await cluster.api.post("/v1/stacks/cal/rollback", json={"to": 1})
+
+    assert not refused.ok and "opens-access:cal.web" in await refused.text()
+
+
 async def test_named_middleware_keeps_a_restriction_for_other_stacks(cluster: Cluster) -> None:
     await cluster.deploy("auth", auth=defining(default=False, **LOGIN))
     await cluster.deploy("wiki", web=routed(middlewares=["sso"]))
