@@ -70,7 +70,7 @@ def test_only_the_redactor_has_patterns_for_credentials() -> None:
     # A second redactor soon knows fewer forms than the first. These modules only parse values.
     parsers = {"client/failover.py", "model/spec.py", "node/tasks/private_values.py"}
     # These recognize the variables that need a password, and hide nothing.
-    parsers |= {"features/templates/core/coolify.py", "features/templates/core/passwords.py"}
+    parsers |= {"features/templates/core/coolify.py", "model/template_passwords.py"}
     package = Path(features.__file__).parent.parent
     sign_of_credentials = re.compile(r"(?i)pass(word|wd|\|)|bearer|://.*\[\^.*@")
     modules = set()

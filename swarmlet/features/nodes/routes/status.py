@@ -12,9 +12,9 @@ from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_views
 from swarmlet.features.images.views import list_builders
 from swarmlet.features.nodes import endpoints
+from swarmlet.features.nodes.published_passwords import list_published_passwords
 from swarmlet.features.nodes.schema.cluster import StatusView
 from swarmlet.features.nodes.views import node_views
-from swarmlet.features.templates.problems import list_published_passwords
 from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.access import Permission
 from swarmlet.model.ids import NodeId

@@ -9,7 +9,6 @@ import re
 from dataclasses import dataclass, field
 
 from swarmlet.errors import quote_for_message
-from swarmlet.features.templates.core import passwords
 from swarmlet.features.templates.core.catalogue import Template, TemplateFormat, TemplateRefused
 from swarmlet.features.templates.core.coolify import Coolify
 from swarmlet.features.templates.core.dialect import Dialect
@@ -39,6 +38,7 @@ from swarmlet.features.templates.core.variables import (
     normalize_name,
     substitute,
 )
+from swarmlet.model import template_passwords as passwords
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import is_pushed
 

@@ -20,8 +20,8 @@ from swarmlet.features.templates.core import generators
 from swarmlet.features.templates.core.catalogue import TemplateRefused
 from swarmlet.features.templates.core.dialect import Dialect, Route
 from swarmlet.features.templates.core.documents import Section, Value, expect_mapping, expect_text, wrap_in_list
-from swarmlet.features.templates.core.passwords import is_own_password
 from swarmlet.features.templates.core.variables import Variables, escape, list_references, substitute
+from swarmlet.model.template_passwords import is_own_password
 
 TOKEN_LIFETIME_S = 10 * 365 * 86_400
 GUESSABLE_GENERATORS = ("randomPort", "timestamp", "timestamps", "timestampms")

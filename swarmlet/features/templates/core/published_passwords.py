@@ -13,10 +13,11 @@ from functools import partial
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from swarmlet.features.templates.core import generators, passwords
+from swarmlet.features.templates.core import generators
 from swarmlet.features.templates.core.catalogue import TemplateRefused
-from swarmlet.features.templates.core.passwords import Form, Occurrence
 from swarmlet.features.templates.core.variables import Variables, make_unique, normalize_name, substitute
+from swarmlet.model import template_passwords as passwords
+from swarmlet.model.template_passwords import Form, Occurrence
 
 PASSWORDS_MAX = 200
 PASSWORD_LENGTH = 32

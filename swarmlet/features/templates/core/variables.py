@@ -13,8 +13,8 @@ from swarmlet.compose.tree.interpolation import Template as ParsedText
 from swarmlet.compose.tree.interpolation import VariableReference, parse_template
 from swarmlet.errors import quote_for_message
 from swarmlet.features.templates.core.catalogue import TemplateRefused
-from swarmlet.features.templates.core.passwords import is_own_password
 from swarmlet.model.host_names import to_dns_label
+from swarmlet.model.template_passwords import is_own_password
 
 RANDOM_PREFIX = "TEMPLATE_RANDOM_"
 VALUE_PREFIX = "TEMPLATE_VALUE_"

@@ -1,7 +1,8 @@
 """The recognition of passwords, keys and tokens in a template, by their names and by their forms.
 
-Texts are Compose text (see `variables`). A credential of another party, such as a mail server's, protects nothing of
-the application's, and is told apart by its name. A password with an unusual name and an ordinary value is missed.
+Texts are Compose text (see `features.templates.core.variables`). A credential of another party, such as a mail
+server's, protects nothing of the application's, and is told apart by its name.
+A password with an unusual name and an ordinary value is missed.
 """
 
 import re

@@ -7,7 +7,7 @@ is the catalogue's. Only its user can change it, because the application has sto
 from collections.abc import Iterator
 
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.templates.core import passwords
+from swarmlet.model import template_passwords as passwords
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.deployments import Origin
 from swarmlet.model.ids import StackName
