@@ -201,6 +201,8 @@ DEPLOY = {
         "names": [private("remotename")],
         "path": private("repositorypath"),
         "directory": private("repositorydirectory"),
+        "machine": private("repositorymachine"),
+        "inode": private("repositoryinode"),
     },
 }
 BUILT = public("built")

@@ -41,7 +41,7 @@ def _list_places(state: ClusterState, vault: Vault, stack: StackName) -> list[st
     # Once the installation has left the history, the oldest files are the closest to it.
     oldest = sorted(deployments, key=lambda deployment: deployment.position)[:1]
     written = load_written_values(state, vault, installations or oldest)
-    places = set()
+    places = set[str]()
     for service in list_services(state, stack):
         spec = decrypt_spec(state, vault, service.id, service.spec)
         places.update(f"{name} in {spec.name}" for name in _find_written_passwords(spec.template, written))
