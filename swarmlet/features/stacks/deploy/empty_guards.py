@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.features.templates.core import passwords
+from swarmlet.model import template_passwords as passwords
 from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.quantities import format_name_list
