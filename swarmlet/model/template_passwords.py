@@ -61,6 +61,7 @@ _SETTINGS = (
 _URL = re.compile(
     r"(?:://[^/\s:@]{0,200}|(?<![\w/:])\w{1,64}(?=:\S{1,200}@tcp\()):(?P<bare>[^/\s@]{1,1024})@(?P<host>[\w.-]*)"
 )
+EMPTY_IN_URL = re.compile(r"://[^/\s:@]{0,200}:@")
 _LOGIN = re.compile(r"[\w.@-]{1,100}[:/](?P<bare>[^\s/:,]+)")
 _HASH = re.compile(r"\$\$(?:2[abxy]|argon2\w{1,2}|apr1|pbkdf2[\w-]*|[156y])\$\$[\w./+=,$-]{20,300}")
 _PLACEHOLDER = re.compile(r"(?i)[\w.-]*(change[_-]?(me|this|it)|(super|top|my|your)[_-]?(secret|passw))[\w!.-]*")

@@ -6,7 +6,6 @@ guards nothing. An empty value that the Compose file provides for (`""`, `${NAME
 service already runs with. Keys of swarmlet's own refuse empty values (`compose.empty_values`).
 """
 
-import re
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
@@ -19,8 +18,6 @@ from swarmlet.model.spec import ServiceSpec, TaskTemplate
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
-
-_URL_WITHOUT_PASSWORD = re.compile(r"://[^/\s:@]{0,200}:@")
 
 
 def find_empty_guards(
@@ -75,7 +72,7 @@ def _list_empty_places(template: TaskTemplate) -> Iterator[str]:
         if occurrence.start == occurrence.end and passwords.is_own(occurrence.name, program):
             yield occurrence.name
     for key, value in {**template.environment, "its command": command}.items():
-        if _URL_WITHOUT_PASSWORD.search(value) and passwords.is_own(key, program):
+        if passwords.EMPTY_IN_URL.search(value) and passwords.is_own(key, program):
             yield f"password in {key}"
 
 
