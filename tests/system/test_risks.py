@@ -6,6 +6,7 @@ Each client has one stack. A risky change leaves it untouched, and a harmless on
 import asyncio
 import io
 import json
+import shutil
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, redirect_stderr
@@ -35,6 +36,8 @@ REHEARSED_WITHIN_S = 600.0
 Compose = dict[str, Any]
 
 MYSQL_COMMAND = "sh -c 'sleep 3600 || mysqld --datadir={}'"
+OPEN_ROUTE = {"host": "portal.STACK.test", "port": 80}
+GUARDED_ROUTE = OPEN_ROUTE | {"basic_auth": {"ann": "$$2y$$05$$" + "a" * 53}}
 BASE: Compose = {
     "services": {
         "app": {**IDLE, "volumes": ["data:/data", "cache:/cache", "./uploads:/uploads", "/srv/STACK/old:/host"]},
@@ -55,6 +58,7 @@ BASE: Compose = {
         "reader": {**IDLE, "volumes": ["data:/data:ro"]},
         "web": {**IDLE, "configs": ["key"]},
         "spare": IDLE,
+        "portal": {**IDLE, "scale": 0, "x-swarmlet": {"ingress": GUARDED_ROUTE}},
     },
     "volumes": {"data": {}, "cache": {}, "rows": {}, "tables": {}, "index": {}, "fresh": {}, "extra": {}},
     "configs": {"password": {"content": "first"}, "key": {"content": "first"}},
@@ -74,6 +78,8 @@ class Change(NamedTuple):
     """The dashboard has only the Compose file, and so cannot make this change at all."""
     past: Past = lambda _shop: nullcontext()
     """What has happened before the changed file is deployed. It cleans up after itself."""
+    harmless_for: tuple[str, ...] = ()
+    """The clients for which the same step loses nothing, and which therefore deploy it."""
 
 
 def set_keys(service: str, **keys: object) -> Edit:
@@ -91,6 +97,10 @@ def set_variables(service: str, **variables: str | None) -> Edit:
         compose["services"][service]["environment"] = {name: value for name, value in environment.items() if value}
 
     return edit
+
+
+def set_route(route: Compose) -> Edit:
+    return set_keys("portal", **{"x-swarmlet": {"ingress": route}})
 
 
 def set_config(name: str, content: str) -> Edit:
@@ -186,6 +196,46 @@ def held_for_self(shop: "Shop") -> Iterator[None]:
     assert shop.wait_for(number)["status"] in ("superseded", "cancelled")  # at a terminal, "no" cancels it
 
 
+@contextmanager
+def upload_deleted(shop: "Shop") -> Iterator[None]:
+    photo = shop.directory / "uploads" / "photo"
+    content = photo.read_text()
+    photo.unlink()
+    yield
+    photo.write_text(content)
+
+
+@contextmanager
+def deployed_from_namesake(shop: "Shop") -> Iterator[None]:
+    """Give the stack to a project in another directory, whose portal has another host."""
+    approvals = [f"--accept-risk={kind}:{shop.stack}" for kind in ("other-project", "replaces-edit")]
+    own_directory = shop.directory
+    shop.directory = shutil.copytree(own_directory, shop.root / "namesake", ignore=shutil.ignore_patterns(".git"))
+    shop.write(apply(set_route(GUARDED_ROUTE | {"host": "other.STACK.test"}), shop.compose))
+    status = shop.run_cli("deploy", shop.stack, *approvals)
+    shop.directory = own_directory
+    assert status == 0
+    yield
+    shop.write(shop.compose)
+    assert shop.run_cli("deploy", shop.stack, *approvals) == 0
+
+
+@contextmanager
+def backed_up_and_removed(shop: "Shop") -> Iterator[None]:
+    volume = f"{shop.stack}_archive"
+    (host_of(shop.agent).srv / "usb").mkdir(exist_ok=True)
+    assert shop.run_cli("backup", "repository", "set", "usb", "/srv/usb") == 0
+    assert shop.deploy(apply(ADD_ARCHIVE, shop.compose), expects_hold=False)["status"] == "healthy"
+    shop.write(shop.compose)
+    approvals = [f"--accept-risk=detaches-data:{volume}", f"--accept-risk=replaces-edit:{shop.stack}"]
+    assert shop.run_cli("deploy", shop.stack, *approvals) == 0
+    backup = ("backup", "run", "--volume", volume, "--repository", "usb")
+    eventually("the volume is backed up after its task has gone", lambda: shop.run_cli(*backup) == 0, 20)
+    assert shop.run_cli("volume", "rm", volume, "--yes", "--force") == 0
+    eventually("the volume is gone", lambda: volume not in shop.describe_production(), WITHIN_S)
+    yield
+
+
 def detaches(*volumes: str) -> tuple[str, ...]:
     return tuple(f"detaches-data:{pattern}" for pattern in volumes)
 
@@ -199,6 +249,10 @@ RENAME_VOLUME = replace_mount("data:/data", "fresh:/data")
 DELETE_ROWS = set_keys("app", command=["sh", "-c", "rm -f /data/rows; exec sleep 3600"])
 TRAEFIK_LABELS = ["traefik.enable=true", "traefik.http.routers.STACK.rule=Host(`STACK.test`)"]
 NEXT_VERSION = set_variables("web", VERSION="next")
+ADD_ARCHIVE = combine(
+    set_keys("archivist", command=["sh", "-c", "date >/archive/log; exec sleep 3600"], volumes=["archive:/archive"]),
+    lambda compose: compose["volumes"].update(archive={}),
+)
 CHANGES = {
     # Risky.
     "renamed-volume": Change(RENAME_VOLUME, DATA),
@@ -263,6 +317,25 @@ CHANGES = {
     "replaced-edit-of-replicas": Change(NEXT_VERSION, ("replaces-edit:*",), past=edited(set_keys("web", scale=4))),
     "rotated-value": Change(NEXT_VERSION, ("reverts-secret:key*",), past=rotated("rotated")),
     "deployment-of-a-colleague": Change(NEXT_VERSION, ("supersedes:*",), past=held_for_colleague),
+    "route-without-its-login": Change(set_route(OPEN_ROUTE), ("opens-access:*.portal",)),
+    "port-past-a-login": Change(set_keys("portal", ports=["80"]), ("opens-access:*.portal",)),
+    # The dashboard keeps the files that were sent last, and Git has each file that a commit lacks.
+    "deleted-upload": Change(
+        set_variables("web", TIDY="1"),
+        ("deletes-files:*uploads*",),
+        past=upload_deleted,
+        harmless_for=("dashboard", "git"),
+    ),
+    "namesake-of-a-removed-volume": Change(
+        combine(ADD_ARCHIVE, NEXT_VERSION), ("starts-empty:*_archive",), past=backed_up_and_removed
+    ),
+    # An edit in the dashboard belongs to whichever project was deployed last.
+    "namesake-project": Change(
+        set_variables("web", OWNER="first"),
+        ("other-project:*",),
+        past=deployed_from_namesake,
+        harmless_for=("dashboard",),
+    ),
     # Harmless.
     "environment": Change(set_variables("app", LOG_LEVEL="debug")),
     "command": Change(set_keys("queue", command=["sleep", "3601"])),
@@ -279,6 +352,7 @@ CHANGES = {
     "renamed-stateless-service": Change(rename_service("spare", "standby")),
     "renamed-reader": Change(rename_service("reader", "viewer")),
     "renamed-service-with-named-volume": Change(rename_service("search", "finder")),
+    "loopback-port-beside-a-login": Change(set_keys("portal", ports=["127.0.0.1::80"])),
     "added-dependency": Change(set_keys("web", depends_on=["mysql"])),
     "variable-of-a-database": Change(set_variables("postgres", TZ="UTC")),
     "same-password-under-another-name": Change(
@@ -323,6 +397,7 @@ class Shop:
         for path in (self.directory / "uploads", self.directory / "media", host_directory / "old"):
             path.mkdir(parents=True)
             (path / "file").write_text(path.name)
+        (self.directory / "uploads" / "photo").write_text("Ada")
 
     def create(self) -> None:
         """Create the stack with its first deployment."""
@@ -535,6 +610,10 @@ def test_risky_change_is_held_and_touches_nothing(shop: Shop, change: Change) ->
         if isinstance(shop, DashboardShop) and change.risks == ("replaces-edit:*",):
             # The editor starts from the edited file, so its user undoes that edit knowingly.
             assert shop.deploy(compose, expects_hold=False)["status"] == "healthy"
+            return
+        if shop.stack in change.harmless_for:
+            assert shop.deploy(compose, expects_hold=False)["status"] == "healthy"
+            shop.compose = compose
             return
         if isinstance(shop, DashboardShop) and change.needs_project_files:
             with pytest.raises(ApiFailure, match="was not sent: use 'swarmlet deploy'"):
