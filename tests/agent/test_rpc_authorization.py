@@ -85,6 +85,7 @@ REVIEWED = {
     "logs.sink_headers": (Rpc, MEMBER),
     "node.logs": (StreamRpc, VOTER),
     "node.measure_files": (Rpc, VOTER),
+    "node.read_saved_files": (StreamRpc, VOTER),
     "node.blocked_attempts": (Rpc, VOTER),
     "node.port_stats": (Rpc, VOTER),
     "node.sampled_urls": (Rpc, VOTER),
