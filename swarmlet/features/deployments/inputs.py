@@ -18,6 +18,7 @@ from swarmlet.model.access import CREDENTIALS, AccessGrant, Principal
 from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentInput, Origin
 from swarmlet.model.frozen import FrozenModel, decode, encode
 from swarmlet.model.quantities import format_size
+from swarmlet.model.releases.features import downgrade_to_level
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
 
@@ -49,7 +50,9 @@ def build_input_writes(state: ClusterState, vault: Vault, deployment: Deployment
     secrets = {id_: (value.text, b64encode(value.value_key).decode()) for id_, value in inputs.secrets.items()}
     # Revoking the author's credential stops the deployment. A commit's credential lasts only for its build.
     credential = "" if deployment.origin is Origin.GIT else inputs.principal.credential
-    request_json = inputs.request.model_dump_json(exclude={"encrypted"})
+    # An older leader rejects a field that it does not know, even with its default.
+    request = downgrade_to_level(inputs.request, state.active_feature_level)
+    request_json = request.model_dump_json(exclude={"encrypted"}, exclude_defaults=True)
     stored = _StoredInputs(
         request_json=request_json,
         secrets=secrets,

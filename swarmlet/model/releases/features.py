@@ -13,13 +13,13 @@ from typing import Any, TypeVar
 from pydantic import Field
 
 from swarmlet.errors import SwarmletError
-from swarmlet.model.frozen import FrozenModel, StoredModel
+from swarmlet.model.frozen import CheckedModel, StoredModel
 from swarmlet.model.releases.versions import VERSIONED_FEATURES, DowngradeAction, VersionedFeature
 
 FEATURES = "features/"
 FEATURE_LEVEL = FEATURES + "level"
 
-ModelT = TypeVar("ModelT", bound=FrozenModel)
+ModelT = TypeVar("ModelT", bound=CheckedModel)
 
 
 class FeatureLevel(StoredModel, key=FEATURE_LEVEL):
@@ -55,7 +55,7 @@ def downgrade_to_level(value: ModelT, level: int, added: Mapping[str, VersionedF
 def _downgrade(value: Any, newer_features: Mapping[str, VersionedFeature]) -> Any:
     """Return a value without the features in `newer_features`, recursively. An unchanged value is not copied."""
     match value:
-        case FrozenModel():
+        case CheckedModel():
             changes = _downgrade_fields(value, newer_features)
             return value.model_copy(update=changes) if changes else value
         case Enum():
@@ -64,10 +64,12 @@ def _downgrade(value: Any, newer_features: Mapping[str, VersionedFeature]) -> An
             if feature is None:
                 return value
             return enum_class(_fallback_value(feature, default=None))
-        case tuple():
+        case tuple() | list():
             items = [_downgrade(item, newer_features) for item in value]
             is_unchanged = all(new_item is old_item for new_item, old_item in zip(items, value, strict=True))
-            return value if is_unchanged else tuple(items)
+            if is_unchanged:
+                return value
+            return items if isinstance(value, list) else tuple(items)
         case dict():
             entries = {key: _downgrade(item, newer_features) for key, item in value.items()}
             is_unchanged = all(entries[key] is item for key, item in value.items())
@@ -76,7 +78,7 @@ def _downgrade(value: Any, newer_features: Mapping[str, VersionedFeature]) -> An
             return value
 
 
-def _downgrade_fields(value: FrozenModel, newer_features: Mapping[str, VersionedFeature]) -> dict[str, Any]:
+def _downgrade_fields(value: CheckedModel, newer_features: Mapping[str, VersionedFeature]) -> dict[str, Any]:
     """Return the downgraded value of each field that must change, by name."""
     changes = {}
     for name, declared in type(value).model_fields.items():

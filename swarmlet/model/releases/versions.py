@@ -44,7 +44,7 @@ BACKUP_FORMAT: Final = 3
 
 FIRST_LEVEL: Final = 1
 """Assumed for a member that has not announced its level yet."""
-SUPPORTED_LEVEL: Final = 2
+SUPPORTED_LEVEL: Final = 3
 """The feature level that this release supports."""
 
 
@@ -77,9 +77,6 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "Volume.is_adopted": VersionedFeature(2, "adopted volumes", instead=DowngradeAction.DEFAULT),
     "Backup.is_interim": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
     "Backup.is_unasked": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
-    "Volume.restored_divergences": VersionedFeature(2, "diverged data", instead=DowngradeAction.DEFAULT),
-    "RestorePointKind.diverged": VersionedFeature(2, "diverged data", instead="replaced"),
-    "BackupPolicy.has_test_interval": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
     "BackupPolicy.is_hourly": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
     "BackupRepository.former_name": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
     "BackupRepository.is_automatic": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
@@ -89,15 +86,10 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "CopyReport.sync_sequence": VersionedFeature(2, "the order of replicas", instead=DowngradeAction.DEFAULT),
     "Manifest.unlogged_table_count": VersionedFeature(2, "unlogged tables", instead=DowngradeAction.DEFAULT),
     "VolumeBackups.duration_s": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
-    "VolumeBackups.has_unlogged_rows": VersionedFeature(2, "unlogged tables", instead=DowngradeAction.DEFAULT),
     "VolumeBackups.obstacle": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
     "Deployment.image_ids": VersionedFeature(2, "the ids of unpinned images", instead=DowngradeAction.DEFAULT),
-    "Deployment.failed_task": VersionedFeature(2, "a deployment's failed task", instead=DowngradeAction.DEFAULT),
-    "LastCrash.is_login_refused": VersionedFeature(2, "refused logins", instead=DowngradeAction.DEFAULT),
     "Deployment.watch": VersionedFeature(2, "the automatic restore", instead=DowngradeAction.DEFAULT),
     "ServiceSpec.host_mode_ports": VersionedFeature(2, "a port with 'mode: host'"),
-    "HttpRoute.is_path_private": VersionedFeature(2, "hidden paths", instead=DowngradeAction.DEFAULT),
-    "OriginalRoute.is_path_private": VersionedFeature(2, "hidden paths", instead=DowngradeAction.DEFAULT),
     "RiskKind.opens-access": VersionedFeature(2, "a deploy that may open routes"),
     "StackVariables.unset_names": VersionedFeature(2, "unset variables", instead=DowngradeAction.DEFAULT),
     "StackVariables.waivers": VersionedFeature(2, "a variable's return to its default"),
@@ -119,8 +111,26 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "RiskKind.changes-password": VersionedFeature(2, "a deploy that changes a database's password"),
     "RiskKind.failed-rehearsal": VersionedFeature(2, "a deploy of a release that has failed its rehearsal"),
     "Deployment.is_known_to_break_old_code": VersionedFeature(2, "the verdict of an earlier rehearsal"),
+    "DeployRequest.indirect_variables": VersionedFeature(2, "indirect variables", instead=DowngradeAction.DEFAULT),
+    "DeployRequest.repository": VersionedFeature(2, "a project's repository", instead=DowngradeAction.DEFAULT),
+    "ProjectInputs.indirect_variables": VersionedFeature(2, "indirect variables", instead=DowngradeAction.DEFAULT),
+    "ProjectInputs.repository": VersionedFeature(2, "a project's repository", instead=DowngradeAction.DEFAULT),
+    "Volume.restored_divergences": VersionedFeature(3, "diverged data", instead=DowngradeAction.DEFAULT),
+    "RestorePointKind.diverged": VersionedFeature(3, "diverged data", instead="replaced"),
+    "BackupPolicy.has_test_interval": VersionedFeature(3, "hourly backups", instead=DowngradeAction.DEFAULT),
+    "VolumeBackups.has_unlogged_rows": VersionedFeature(3, "unlogged tables", instead=DowngradeAction.DEFAULT),
+    "Deployment.failed_task": VersionedFeature(3, "a deployment's failed task", instead=DowngradeAction.DEFAULT),
+    "LastCrash.is_login_refused": VersionedFeature(3, "refused logins", instead=DowngradeAction.DEFAULT),
+    "HttpRoute.is_path_private": VersionedFeature(3, "hidden paths", instead=DowngradeAction.DEFAULT),
+    "OriginalRoute.is_path_private": VersionedFeature(3, "hidden paths", instead=DowngradeAction.DEFAULT),
+    "RepositoryPlace.inode": VersionedFeature(3, "a project's directory", instead=DowngradeAction.DEFAULT),
+    "RepositoryPlace.is_name_implied": VersionedFeature(3, "a project's directory", instead=DowngradeAction.DEFAULT),
+    "RepositoryPlace.machine": VersionedFeature(3, "a project's directory", instead=DowngradeAction.DEFAULT),
+    "StackMemory.builds": VersionedFeature(3, "the sources of built images", instead=DowngradeAction.DEFAULT),
+    "StackMemory.login_change": VersionedFeature(3, "a changed login", instead=DowngradeAction.DEFAULT),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 
 New kinds, and models reachable only through new fields, need no entry, because older releases never decode them.
+The store and gossip apply this table to each write. Code that encrypts a model calls `downgrade_to_level` before.
 """

@@ -1,6 +1,7 @@
 """Read and write a stack's memory. It is empty, and stays so, until all nodes can read the record."""
 
 from swarmlet.model.ids import StackName
+from swarmlet.model.releases.features import downgrade_to_level
 from swarmlet.model.stack_memory import ENTRIES_MAX, MEMORY_LEVEL, STACK_MEMORIES, StackMemory
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
@@ -27,6 +28,7 @@ def build_memory_write(state: ClusterState, memory: StackMemory) -> Transaction:
         login_change=memory.login_change,
         builds=memory.builds,
     )
+    limited = downgrade_to_level(limited, state.active_feature_level)
     previous = stored.value if stored else StackMemory(stack=memory.stack)
     # A copy's data is disposable, so its deploys have no risks.
     if limited == previous or state.active_feature_level < MEMORY_LEVEL or state.is_copy(memory.stack):

@@ -25,8 +25,6 @@ from swarmlet.workloads.controllers.stacks.detached_data import shorten_image
 from swarmlet.workloads.encryption.sources import ProjectInputs, load_deployed_inputs, load_project_inputs
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
-RECORDING_LEVEL = 2
-"""The feature level from which all members can read a source that has `ProjectInputs.repository`."""
 _OTHER_REPOSITORY = "These files are from another Git repository"
 _OTHER_DIRECTORY = "These files are in another directory of the same machine, and nothing shows that it is a clone"
 
@@ -124,8 +122,6 @@ def choose_recorded_place(
     state: ClusterState, vault: Vault, stack: StackName, request: DeployRequest
 ) -> RepositoryPlace | None:
     """Return the repository to record in the source of a deployment. An edit keeps that of the edited source."""
-    if state.active_feature_level < RECORDING_LEVEL:
-        return None  # a source is encrypted, so the store cannot leave the field out
     if request.edits:
         return load_deployed_inputs(state, vault, stack).repository
     # How the stack was named is no part of its source.

@@ -14,7 +14,7 @@ from swarmlet.model.databases import identify_server
 from swarmlet.model.ids import StackName, is_rehearsal, is_test_copy
 from swarmlet.model.objects import STACKS
 from swarmlet.model.quantities import format_name_list
-from swarmlet.model.releases.versions import FIRST_LEVEL
+from swarmlet.model.releases.features import downgrade_to_level
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, StateKey
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
@@ -84,9 +84,7 @@ def _describe_project(state: ClusterState, request: DeployRequest, parsed: "Pars
     indirect_names = {name for name, has_value in request.indirect_variables.items() if has_value}
     # A source omits a variable that only a secret uses.
     indirect_names.update(source.variable for _, source in sources if request.variables.get(source.variable))
-    if state.active_feature_level == FIRST_LEVEL:  # an older node could not decode the source
-        indirect_names.clear()
-    return ProjectInputs(
+    project = ProjectInputs(
         compose_files=(request.filename, *(override.filename for override in request.overrides)),
         secret_files={id_: source.file for id_, source in sources if source.file},
         secret_variables={id_: source.variable for id_, source in sources if source.variable},
@@ -100,6 +98,7 @@ def _describe_project(state: ClusterState, request: DeployRequest, parsed: "Pars
         bundles={key: bundle.strip_for_storage() for key, bundle in request.bundles.items()},
         built=request.built,
     )
+    return downgrade_to_level(project, state.active_feature_level)
 
 
 def keep_scale(state: ClusterState, spec: StackSpec) -> StackSpec:
