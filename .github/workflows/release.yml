@@ -22,8 +22,8 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: {persist-credentials: false}
       - run: scripts/release --require-audit
-      - name: Check that the tag names this version, and that its formats are recorded
-        run: test -f "dist/swarmlet-${GITHUB_REF_NAME#v}-release.tar" && test -d "tests/compatibility/${GITHUB_REF_NAME#v}"
+      - name: Check that the tag names this version
+        run: test -f "dist/swarmlet-${GITHUB_REF_NAME#v}-release.tar"
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with: {name: dist, path: dist, if-no-files-found: error}
 

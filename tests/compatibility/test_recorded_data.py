@@ -1,4 +1,4 @@
-"""A real agent opens the data directory of each release, and restores its backups (see README.md here)."""
+"""A real agent opens the data directory of each version, and restores its backups (see README.md here)."""
 
 import json
 import subprocess
@@ -13,7 +13,6 @@ from lab.cluster import Cluster, cluster, eventually
 from recordings import RECORDINGS
 from recordings.cluster_data import REPOSITORY, ROWS, WITHIN_S, read_rows
 from soaking.machines import give_clock, set_clock
-from swarmlet import __version__
 from swarmlet.client import ApiClient
 from swarmlet.features.access.endpoints import WHOAMI
 
@@ -81,10 +80,6 @@ def check_cluster(lab: Cluster, facts: Any) -> None:
 
 def read_volume(lab: Cluster) -> list[str]:
     return [file.read_text() for file in lab.hosts[0].directory.glob("data-volumes/*/data/rows")]
-
-
-def test_this_version_is_recorded_unless_it_is_in_development() -> None:
-    assert __version__ in VERSIONS or ".dev" in __version__
 
 
 def test_an_agent_opens_the_data_directory(recording: Path, facts: Any, lab: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""The stored, wire and API formats are compatible with those of the latest release, as recorded in `schema.tsv`."""
+"""Each change of a format has its version, and its migration or feature level. The API only grows."""
 
 from enum import StrEnum
 from typing import Annotated, Any, Literal
@@ -7,38 +7,73 @@ import pytest
 from msgspec import Meta, defstruct
 from pydantic import Field, create_model
 
-from recordings import SCHEMA_FILE
+from lab.earlier import COMMITS
+from recordings import RECORDINGS
+from recordings.changelog import CHANGELOG, list_entries
 from recordings.formats import GOSSIPED, collect_schema
-from recordings.schema import Schema, find_breaks, format_rows, parse_rows
+from recordings.schema import PUBLIC, Row, Schema, find_breaks, format_rows, parse_rows, select_rows
+from recordings.versions import CHECKSUMS, DRAFT, Version, find_version_problems, list_checksums, load_versions
 from swarmlet.api.schema import Listing
 from swarmlet.model import observed
 from swarmlet.model.releases.versions import SUPPORTED_LEVEL, VERSIONED_FEATURES, DowngradeAction, VersionedFeature
 from tests.agent.test_rpc_authorization import REVIEWED
 
+Rows = dict[str, Row]
+VERSIONS = load_versions()
+
 
 @pytest.fixture(scope="module")
-def current() -> Schema:
-    return collect_schema()
+def current() -> Rows:
+    return parse_rows(format_rows(collect_schema().rows))
 
 
-def test_the_formats_are_compatible_with_the_latest_release(current: Schema) -> None:
-    breaks = find_breaks(parse_rows(SCHEMA_FILE.read_text()), current, VERSIONED_FEATURES)
+def test_each_change_of_a_format_has_its_version_and_its_migration_or_level(current: Rows) -> None:
+    problems = list(find_version_problems(VERSIONS, current, VERSIONED_FEATURES))
 
-    assert not breaks, "\n".join(["see docs/reference/compatibility.md:", *breaks])
+    assert not problems, "\n".join(["see docs/reference/compatibility.md:", *problems])
 
 
-def test_the_schema_has_every_rpc_and_gossip_record(current: Schema) -> None:
+@pytest.mark.parametrize("version", VERSIONS[1:], ids=lambda version: version.commit)
+def test_the_api_and_the_results_of_commands_keep_their_fields(version: Version, current: Rows) -> None:
+    removed_routes = list_entries(CHANGELOG.read_text())
+
+    def is_promised(name: str) -> bool:
+        return name.startswith(PUBLIC) and " ".join(name.split()[1:3]) not in removed_routes
+
+    assert find_breaks(select_rows(version.rows, is_promised), current, None) == []
+
+
+def test_no_recording_has_changed() -> None:
+    commits = [version.commit for version in VERSIONS if version.commit != DRAFT]
+
+    assert [line for commit in commits for line in list_checksums(commit)] == CHECKSUMS.read_text().splitlines(True)
+
+
+def test_the_table_of_versions_agrees_with_the_code_and_the_recordings() -> None:
+    assert [version.number for version in VERSIONS] == list(range(1, len(VERSIONS) + 1))
+    assert VERSIONS[-1].level == SUPPORTED_LEVEL
+    assert tuple(version.commit for version in VERSIONS[:-1]) == COMMITS
+    assert {file.parent for file in RECORDINGS.glob("*/schema.tsv")} == {version.directory for version in VERSIONS}
+
+
+@pytest.mark.cluster
+def test_no_draft_reaches_main() -> None:
+    assert VERSIONS[-1].commit != DRAFT, "run 'PYTHONPATH=tools .venv/bin/python -m recordings version'"
+
+
+def test_the_schema_has_every_rpc_and_gossip_record(current: Rows) -> None:
     keys = {key for name, key in vars(observed).items() if name.endswith(("_KEY", "_KEY_PREFIX"))}
 
-    assert {f"rpc {name}" for name in REVIEWED} <= current.rows.keys()
+    assert {f"rpc {name}" for name in REVIEWED} <= current.keys()
     assert keys == GOSSIPED.keys()
 
 
-def test_registered_features_exist_and_gossiped_ones_have_a_fallback(current: Schema) -> None:
+def test_registered_features_exist_and_gossiped_ones_have_a_fallback(current: Rows) -> None:
     gossiped = {kind.__name__ for kind in GOSSIPED.values()}
+    names = {name.rpartition("/")[2] for name in current}
 
     for name, feature in VERSIONED_FEATURES.items():
-        assert name in current.rows, f"{name} is registered and does not exist"
+        assert name in names, f"{name} is registered and does not exist"
         assert feature.level <= SUPPORTED_LEVEL
         is_refused = feature.instead is DowngradeAction.REFUSED
         assert name.partition(".")[0] not in gossiped or not is_refused, f"{name} is gossiped: it can't be refused"
@@ -60,14 +95,16 @@ def enum(members: str) -> Any:
     return StrEnum("T", members, module="swarmlet.model")
 
 
+def describe(entry_point: str, kind: Any) -> Rows:
+    schema = Schema()
+    schema.add(entry_point, kind)
+    return parse_rows(format_rows(schema.rows))
+
+
 def compare(old: Any, new: Any, features: dict[str, VersionedFeature] | None = None) -> list[str]:
     """Compare two versions of an RPC's request, or of a stored type if there are `features`."""
-    released, now = Schema(), Schema()
-    released.add("rpc a request", old)
-    now.add("rpc a request", new)
-    if features is not None:
-        now.mark_as_stored()
-    return find_breaks(parse_rows(format_rows(released.rows)), now, features or {})
+    entry_point = "rpc a request" if features is None else "store a/"
+    return find_breaks(describe(entry_point, old), describe(entry_point, new), features or {})
 
 
 A, B, OPTIONAL = ("a", int), ("b", int), ("c", int, 0)
@@ -116,6 +153,46 @@ def test_an_addition_passes_but_needs_a_feature_level_in_stored_data(old: Any, n
     assert "has not changed" in compare(new, new, features)[0]
 
 
+FORMATS = ["store a/", "gossip record a", "encrypted a T", "encoded a T", "raft command", "rpc a request"]
+CHANGES = {name: change[:2] for name, change in (BREAKS | ADDITIONS).items()}
+
+
+@pytest.mark.parametrize(("old", "new"), CHANGES.values(), ids=CHANGES)
+def test_any_change_of_a_format_needs_a_version(old: Any, new: Any) -> None:
+    for entry_point in FORMATS:
+        versions = [Version(1, "a", 1, describe(entry_point, old), has_migration=False)]
+
+        assert list(find_version_problems(versions, describe(entry_point, old), {})) == []
+        assert "add a version" in next(find_version_problems(versions, describe(entry_point, new), {}))
+
+
+def test_an_addition_to_the_api_needs_no_version() -> None:
+    versions = [Version(1, "a", 1, describe("api GET /v1/a", struct(A)), has_migration=False)]
+
+    assert list(find_version_problems(versions, describe("api GET /v1/a", struct(A, OPTIONAL)), {})) == []
+
+
+@pytest.mark.parametrize(("old", "new", "message"), BREAKS.values(), ids=BREAKS)
+def test_a_version_that_is_no_mere_addition_needs_a_migration(old: Any, new: Any, message: str) -> None:
+    older = Version(1, "a", 1, describe("rpc a request", old), has_migration=False)
+    newer = Version(2, "b", 1, describe("rpc a request", new), has_migration=False)
+
+    problem = next(find_version_problems([older, newer], newer.rows, {}))
+
+    assert problem.startswith(f"version 2 needs a migration in swarmlet/migrations/v1: {message}")
+    assert list(find_version_problems([older._replace(has_migration=True), newer], newer.rows, {})) == []
+
+
+@pytest.mark.parametrize(("level", "is_accepted"), [(2, False), (3, True)])
+def test_an_addition_needs_a_level_that_the_previous_version_lacks(level: int, is_accepted: bool) -> None:
+    older = Version(1, "a", 2, describe("store a/", struct(A)), has_migration=False)
+    newer = Version(2, "b", 3, describe("store a/", struct(A, OPTIONAL)), has_migration=False)
+
+    problems = list(find_version_problems([older, newer], newer.rows, {"T.c": VersionedFeature(level, "c")}))
+
+    assert (problems == []) == is_accepted
+
+
 def test_a_generic_model_is_named_after_its_own_package() -> None:
     listing: Any = Listing
     assert Schema().define(listing[model(a=int)]) == "api/Listing[T]"
@@ -127,5 +204,5 @@ def test_a_new_entry_point_passes_and_a_removed_one_fails() -> None:
     larger.add("rpc b request", model(a=int))
     larger.add("rpc a request", defstruct("U", [OPTIONAL], module="swarmlet.model"))
 
-    assert find_breaks(smaller.rows, larger, {}) == []
-    assert "rpc b request was removed" in "\n".join(find_breaks(larger.rows, smaller, {}))
+    assert find_breaks(smaller.rows, larger.rows, {}) == []
+    assert "rpc b request was removed" in "\n".join(find_breaks(larger.rows, smaller.rows, {}))

@@ -1,6 +1,6 @@
-"""Records of what a released version stores and sends, against which `tests/compatibility` checks later code."""
+"""Records of what each version stores, sends and documents, against which `tests/compatibility` checks later code."""
 
 from pathlib import Path
 
-RECORDINGS = Path(__file__).resolve().parents[2] / "tests/compatibility"
-SCHEMA_FILE = RECORDINGS / "schema.tsv"
+ROOT = Path(__file__).resolve().parents[2]
+RECORDINGS = ROOT / "tests/compatibility"

@@ -43,29 +43,41 @@ GOSSIPED = {
     observed.LEVEL_KEY: FeatureLevel,
 }
 """The gossiped models, by record key or key prefix."""
+ENCRYPTED_TYPES = {
+    "api.schema.stacks": "DeployRequest",
+    "features.deployments.inputs": "_StoredInputs",
+    "model.alerts": "ReceiverAddress",
+    "model.git": "PrivateGitKeys",
+    "workloads.encryption.sources": "StackSource",
+}
+"""The types in encrypted values of the store, by module. Every voter decodes them."""
 OTHER_TYPES = {
     "api.access.browser_sessions": "_Record BrowserLogin",
     "cluster.audit.records": "AuditRecord",
     "cluster.pki.joining": "JoinGreeting JoinRequest JoinResponse",
     "cluster.pki.trust_file": "TrustBundle",
     "cluster.raft.core.durable": "Entry HardState Membership",
-    "cluster.raft.storage.progress": "LogProgress",
+    "cluster.raft.storage.progress": "LogProgress LogLineage",
     "cluster.recovery.backup_file": "BackupHeader",
     "cluster.store.objects": "StoredObject TransactionResult",
     "cluster.transport.mux.frames": "FrameKind ResetReason",
     "dataplane.proxy.relay": "RelayHeader",
+    "features.deployments.core.log": "DeploymentLog",
+    "features.deployments.logs": "StoredLog",
     "features.diagnosis.crashes.archive": "CrashIndexEntry",
     "features.logs.archive": "Cursor Lines",
+    "features.machines.upgrade.protocol": "GuardStatus",
     "features.metrics.history.points": "Point",
     "features.volumes.storage.marker": "Marker",
     "features.volumes.storage.replication": "Inventory SyncOffer",
     "features.volumes.storage.rsync": "Offer Status Digest",
     "model.backups": "RepositoryAccess Manifest",
     "model.bundles": "Listing BundleIndex",
+    "model.evidence": "TaskEvidence",
     "node.config.live": "AppliedSettings",
     "node.exec.frames": "FrameType",
 }
-"""The types in files, in encrypted values and on streams, which no declaration names, by module."""
+"""The types in files, in other encrypted values and on streams, which no declaration names, by module."""
 GOSSIP_SAMPLES = (
     gossip.Ping(1, "a"),
     gossip.PingRequest(1, "a", Address("10.0.0.1", 2)),
@@ -85,10 +97,10 @@ def collect_schema() -> Schema:
         schema.add(f"store {prefix}", kind.model)
     for key, model in GOSSIPED.items():
         schema.add(f"gossip record {key}", model)
-    schema.mark_as_stored()
-    for module, names in OTHER_TYPES.items():
-        for name in names.split():
-            schema.add(f"encoded {module} {name}", getattr(import_module(f"swarmlet.{module}"), name))
+    for label, types in (("encrypted", ENCRYPTED_TYPES), ("encoded", OTHER_TYPES)):
+        for module, names in types.items():
+            for name in names.split():
+                schema.add(f"{label} {module} {name}", getattr(import_module(f"swarmlet.{module}"), name))
     _add_codecs(schema)
     _add_endpoints(schema)
     package = Path(swarmlet.__file__).parent

@@ -3,7 +3,7 @@
 import json
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from itertools import product
 from types import UnionType
@@ -17,6 +17,10 @@ from swarmlet.model.releases.versions import VersionedFeature
 
 LOWER_LIMITS, UPPER_LIMITS = ("ge", "gt", "min_length"), ("le", "lt", "max_length")
 REQUIRED, MEMBER = "", "member"
+STORED = ("store ", "gossip record ", "encrypted ")
+"""The entry points whose types need a feature level to grow."""
+PUBLIC = ("api ", "cli ")
+"""The entry points for clients. All others are formats."""
 HEADER = "name\ttypes\tdefault\tposition\tlimits"
 
 
@@ -36,17 +40,11 @@ class Schema:
 
     def __init__(self) -> None:
         self.rows: dict[str, Row] = {}
-        self.stored: set[str] = set()
-        """The types in the store and in gossip records, which need a feature level to grow."""
         self._types: dict[str, Any] = {}
 
     def add(self, name: str, annotation: Any, default: str = REQUIRED, position: str = "") -> None:
         limits: dict[str, Any] = {}
         self.rows[name] = Row(frozenset(self._describe(annotation, limits, "")), default, position, limits)
-
-    def mark_as_stored(self) -> None:
-        """Mark all types that were added so far."""
-        self.stored = set(self._types)
 
     def define(self, kind: Any, *, is_fixed_array: bool = False) -> str:
         """Add the rows of a model, struct, named tuple or enumeration, and return its name."""
@@ -142,26 +140,65 @@ def parse_rows(text: str) -> dict[str, Row]:
     return rows
 
 
-def find_breaks(released: Mapping[str, Row], now: Schema, features: Mapping[str, VersionedFeature]) -> list[str]:
-    """Return the changes that the released version's data, nodes or clients could not handle."""
+def select_rows(rows: Mapping[str, Row], is_selected: Callable[[str], bool]) -> dict[str, Row]:
+    """Return some entry points, and the rows of all types that they contain."""
+    fields_by_type = defaultdict(list)
+    pending = []
+    for name in rows:
+        if " " not in name:
+            fields_by_type[name.partition(".")[0]].append(name)
+        elif is_selected(name):
+            pending.append(name)
+    generic_types = [name for name in fields_by_type if "[" in name]
+
+    selected = {}
+    while pending:
+        name = pending.pop()
+        selected[name] = rows[name]
+        text = " ".join(rows[name].types)
+        for kind in (*re.findall(r"[\w/]+", text), *(generic for generic in generic_types if generic in text)):
+            pending += fields_by_type.pop(kind, [])
+    return selected
+
+
+def select_formats(rows: Mapping[str, Row]) -> dict[str, Row]:
+    """Return the rows of all that is stored, or sent to other nodes."""
+    return select_rows(rows, lambda name: not name.startswith(PUBLIC))
+
+
+def list_changes(old: Mapping[str, Row], new: Mapping[str, Row]) -> list[str]:
+    """Return the names of the rows that were added, removed or changed."""
+    return sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
+
+
+def find_breaks(
+    released: Mapping[str, Row], now: Mapping[str, Row], features: Mapping[str, VersionedFeature] | None
+) -> list[str]:
+    """Return the changes that the released version's data, nodes or clients could not handle.
+
+    Args:
+        features: Those above the released version's feature level. With None, additions need no feature level.
+    """
+    stored = {} if features is None else select_rows(now, lambda name: name.startswith(STORED))
     breaks = defaultdict(list)
-    for name in released.keys() - now.rows.keys():
+    for name in released.keys() - now.keys():
         breaks[name].append("was removed or renamed, but the released version still uses it")
     released_types = {name for row in released.values() for name in re.findall(r"[\w/]+", " ".join(row.types))}
     released_types |= {name.partition(".")[0] for name in released if " " not in name}
-    for name, row in now.rows.items():
-        owner, feature = name.partition(".")[0], features.get(name)
+    for name, row in now.items():
+        # `VERSIONED_FEATURES` names a type without its package.
+        feature = features.get(name.rpartition("/")[2]) if features and name in stored else None
         if _was_empty(name, released) and row != released.get(name):
-            fields = [field for field in now.rows if field.partition(".")[0] in row.types]
-            if not fields or any(now.rows[field].default == REQUIRED for field in fields):
+            fields = [field for field in now if field.partition(".")[0] in row.types]
+            if not fields or any(now[field].default == REQUIRED for field in fields):
                 breaks[name].append("is empty in the released version, so it may only have optional fields")
         elif name in released:
-            breaks[name] += _compare_rows(released[name], row, feature, is_stored=owner in now.stored)
-        elif owner in released_types:
+            breaks[name] += _compare_rows(released[name], row, feature, is_stored=name in stored)
+        elif name.partition(".")[0] in released_types:
             if row.default == REQUIRED:
                 breaks[name].append("is new and required, but the released version omits it: give it a default")
-            if owner in now.stored and feature is None:
-                breaks[name].append("is new in stored or gossiped data: register it in VERSIONED_FEATURES")
+            if name in stored and feature is None:
+                breaks[name].append("is new in stored or gossiped data: give it a higher level in VERSIONED_FEATURES")
     return sorted(f"{name} {text}" for name, texts in breaks.items() for text in texts)
 
 
