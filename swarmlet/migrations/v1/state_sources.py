@@ -1,0 +1,93 @@
+"""The Compose files that version 1 has stored with each stack revision, and what only they say about a service."""
+
+import zlib
+
+from msgspec import json
+
+from swarmlet.compose import ComposeInputs, ComposeSource, check_stack
+from swarmlet.compose.yaml_nodes import Node, Scalar, get_mapping_value
+from swarmlet.migrations.v1.state_keys import ConversionKeys
+from swarmlet.migrations.v1.state_objects import STACK_REVISIONS, Plain, PlainObjects, blame
+from swarmlet.model.clones import CLONES
+from swarmlet.model.deployments import DEPLOYMENTS
+from swarmlet.model.frozen import decode
+from swarmlet.model.stack_variables import STACK_VARIABLES
+from swarmlet.workloads.encryption.sources import StackSource
+
+
+class DeclaredServices:
+    """The services as their files declare them. Use it before the specs and the history are converted."""
+
+    def __init__(self, objects: PlainObjects, keys: ConversionKeys) -> None:
+        self._objects = objects
+        self._keys = keys
+        self._trees: dict[tuple[str, int], Node | None] = {}
+        self._on_failure: dict[str, bool] = {}
+
+    def restarts_on_failure(self, service: str) -> bool:
+        """Return whether a service's files have `restart: on-failure`, rather than no restart policy.
+
+        The newest files that have one of the two decide. A clone without files has those of its parent.
+        """
+        if service not in self._on_failure:
+            self._on_failure[service] = False  # ends a cycle of clones
+            self._on_failure[service] = self._find_on_failure(service)
+        return self._on_failure[service]
+
+    def _find_on_failure(self, service: str) -> bool:
+        stack, _, name = service.partition(".")
+        for revision in reversed(self._objects.list_stack_revisions(stack)):
+            node = _follow_keys(self._load_tree(revision), "services", name)
+            if node is None:
+                continue
+            policy = _follow_keys(node, "deploy", "restart_policy")
+            condition = _follow_keys(policy, "condition") or _follow_keys(node, "restart")
+            if not isinstance(condition, Scalar):
+                return False
+            if condition.text.startswith("on-failure"):
+                return True
+        clone = self._objects[CLONES].get(stack)
+        return clone is not None and self.restarts_on_failure(f"{clone['parent']}.{name}")
+
+    def _load_tree(self, revision: Plain) -> Node | None:
+        """Return a revision's files after merging and interpolation, even if they have keys that are gone."""
+        stack = revision["stack"]
+        id_ = (stack, revision["number"])
+        if id_ not in self._trees:
+            source = _load_source(revision, self._keys)
+            self._trees[id_] = check_stack(stack, self._build_inputs(stack, source)).tree if source else None
+        return self._trees[id_]
+
+    def _build_inputs(self, stack: str, source: StackSource) -> ComposeInputs:
+        stored = self._keys.decrypt_secret(self._objects[STACK_VARIABLES].get(stack, {}).get("values"))
+        stored_variables = json.decode(stored, type=dict[str, str]) if stored else {}
+        names = source.project.compose_files or list(source.files)[:1]
+        return ComposeInputs(
+            sources=tuple(ComposeSource(name, source.files[name]) for name in names),
+            variables=stored_variables | source.variables,
+            files=source.files,
+            paths=source.project.paths,
+            profiles=frozenset(source.profiles),
+            folder=source.project.folder,
+        )
+
+
+def reencrypt_source(revision: Plain, keys: ConversionKeys) -> str:
+    """Return a revision's source, encrypted for its deployment. It is empty if it is unknown or its key is lost."""
+    if _load_source(revision, keys) is None:
+        return ""
+    packed = keys.decrypt(STACK_REVISIONS + revision["stack"], revision["source"])
+    assert packed is not None
+    return keys.encrypt(DEPLOYMENTS + revision["stack"], packed)
+
+
+def _load_source(revision: Plain, keys: ConversionKeys) -> StackSource | None:
+    with blame(f"{STACK_REVISIONS}{revision['stack']}/{revision['number']}"):
+        packed = keys.decrypt(STACK_REVISIONS + revision["stack"], revision.get("source", ""))
+        return decode(StackSource, zlib.decompress(packed)) if packed else None
+
+
+def _follow_keys(node: Node | None, *names: str) -> Node | None:
+    for name in names:
+        node = get_mapping_value(node, name)
+    return node
