@@ -74,7 +74,8 @@ AREAS = {
     "access": "access audit oidc_providers",
     "adoption": "adoption adoption_cluster",
     "alerts": "alerts",
-    "backups": "backup_matrix backup_protection disasters image_backups recovery saved_deployments sealed_backups "
+    "backups": "backup_matrix backup_protection disasters earlier_backups image_backups recovery saved_deployments "
+    "sealed_backups "
     "stack_backups volume_backups volume_recovery",
     "clones": "clones copy_limits rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_forms dashboard_proxy dashboard_races "

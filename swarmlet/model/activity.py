@@ -15,6 +15,8 @@ from swarmlet.model.transaction import Transaction, put
 
 ACTIVITY = "activity/"
 TEXT_BYTES_MAX = 400
+RESTORE_ENTRY = "restored"
+"""The id of the entry that dates the cluster's restore from a backup. It never expires."""
 
 
 class ActivityKind(StrEnum):

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec import Struct
 
 from swarmlet.model import objects
+from swarmlet.model.activity import ACTIVITY, RESTORE_ENTRY
 from swarmlet.model.clones import CLONES, Clone
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus, find_undone
 from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole
@@ -309,6 +310,12 @@ class ClusterState:
     def active_feature_level(self) -> int:
         """The cluster's feature level. Newer features must not be written, since some member could not read them."""
         return self.feature_level.value.level if self.feature_level else FIRST_LEVEL
+
+    @property
+    def restored_at(self) -> float:
+        """The Unix time at which the cluster was restored from a backup, or 0. Nobody is notified of earlier events."""
+        stored = self.tables[ACTIVITY].objects.get(RESTORE_ENTRY)
+        return stored.value.at if stored else 0.0
 
     def tasks_on(self, node: NodeId) -> list[objects.Task]:
         """Return the tasks assigned to a node."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
-from swarmlet.model.activity import ACTIVITY, Activity, ActivityKind, create_activity, is_temporary_copy
+from swarmlet.model.activity import ACTIVITY, RESTORE_ENTRY, Activity, ActivityKind, create_activity, is_temporary_copy
 from swarmlet.model.alerts import INCIDENTS
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
@@ -60,7 +60,7 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
         entries.setdefault(entry.id, entry)
 
     retained = _select_retained(entries.values(), now)
-    retained_ids = {entry.id for entry in retained}
+    retained_ids = {entry.id for entry in retained} | {RESTORE_ENTRY}
     changes = [stored[id_].build_delete() for id_ in sorted(stored.keys() - retained_ids)]
     oldest_first = reversed(retained)
     changes += [build_write(entry, None) for entry in oldest_first if entry.id not in stored]

@@ -10,7 +10,7 @@ from swarmlet.features.backups.core.space import NodeSpace
 from swarmlet.model.backups import BackupPolicy, RepositoryAccess
 from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.frozen import FrozenModel
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.spec import TaskTemplate
 
 Action = Literal["create", "list", "stat", "read", "write", "commit", "delete"]
@@ -51,6 +51,14 @@ class GrantRequest(Struct, frozen=True):
     volume: str
 
 
+class PasswordRequest(Struct, frozen=True):
+    """A node's request for the password of a volume's restic repository that has rejected the granted one."""
+
+    volume: str
+    node: NodeId
+    """The node that stores the repository, unless it is remote."""
+
+
 class FileCall(Struct, frozen=True):
     """One operation on the files of a restic repository."""
 
@@ -81,6 +89,7 @@ class SpaceRequest(Struct, frozen=True):
 SPACE_RPC = Rpc("backup.space", SpaceRequest, NodeSpace, TrustLevel.VOTER, timeout_s=10.0)
 # Any cluster member may make these calls, but only for a volume that it is assigned to back up, restore or convert.
 GRANT_RPC = Rpc("backup.grant", GrantRequest, Grant, TrustLevel.MEMBER, timeout_s=10.0)
+PASSWORD_RPC = Rpc("backup.password", PasswordRequest, RepositoryAccess, TrustLevel.MEMBER, timeout_s=120.0)
 CONVERSION_RPC = Rpc("backup.conversion", GrantRequest, ConversionGrant, TrustLevel.MEMBER, timeout_s=60.0)
 RESULT_RPC = Rpc("backup.result", RunResult, EMPTY, TrustLevel.MEMBER, timeout_s=10.0)
 REPOSITORY_RPC = Rpc("backup.repository", FileCall, FileResult, TrustLevel.MEMBER, timeout_s=120.0)

@@ -12,7 +12,14 @@ from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty, Term
-from swarmlet.features.backups.calls import CONVERSION_RPC, GRANT_RPC, REPOSITORY_RPC, RESULT_RPC, SPACE_RPC
+from swarmlet.features.backups.calls import (
+    CONVERSION_RPC,
+    GRANT_RPC,
+    PASSWORD_RPC,
+    REPOSITORY_RPC,
+    RESULT_RPC,
+    SPACE_RPC,
+)
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
@@ -57,6 +64,7 @@ class BackupsComponent(AgentComponent):
         self._is_active = False
         serve = cluster.network.serve  # the lambdas load the handlers only at the first call
         serve(GRANT_RPC, lambda caller, request: self._controller.grant(caller, request))  # noqa: PLW0108
+        serve(PASSWORD_RPC, lambda caller, request: self._controller.find_password(caller, request))  # noqa: PLW0108
         serve(CONVERSION_RPC, lambda caller, request: self._controller.grant_conversion(caller, request))  # noqa: PLW0108
         serve(RESULT_RPC, lambda caller, result: self._controller.record_result(caller, result))  # noqa: PLW0108
         serve(REPOSITORY_RPC, lambda caller, call: self._server.serve(caller, call))  # noqa: PLW0108

@@ -16,7 +16,15 @@ from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.recovery.backup_file import BackupHeader, encode_backup
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
-from swarmlet.features.backups.calls import CONVERSION_RPC, GRANT_RPC, ConversionGrant, Database, Grant, GrantRequest
+from swarmlet.features.backups.calls import (
+    CONVERSION_RPC,
+    GRANT_RPC,
+    ConversionGrant,
+    Database,
+    Grant,
+    GrantRequest,
+    PasswordRequest,
+)
 from swarmlet.features.backups.core.access import (
     STATE_PATH,
     find_assigned_conversion,
@@ -24,7 +32,7 @@ from swarmlet.features.backups.core.access import (
     find_assigned_run,
 )
 from swarmlet.features.backups.core.automatic import wants_default_repository
-from swarmlet.features.backups.core.methods import BackupFailed, policy_of, require_writer
+from swarmlet.features.backups.core.methods import BackupFailed, policy_of, recall_writers, require_writer
 from swarmlet.features.backups.core.requests import require_repository
 from swarmlet.features.backups.core.restore_tests import build_test_result, select_next_test
 from swarmlet.features.backups.core.results import RunResult, build_result
@@ -32,7 +40,13 @@ from swarmlet.features.backups.core.saved_states import find_save_time, has_unno
 from swarmlet.features.backups.core.scheduler import plan_backups
 from swarmlet.features.backups.disk_share import SpaceSurvey
 from swarmlet.features.backups.keys import build_repository, decrypt_access, new_password
-from swarmlet.features.backups.repositories import derive_access, open_repository, save_images, save_state
+from swarmlet.features.backups.repositories import (
+    derive_access,
+    open_repository,
+    open_volume_repository,
+    save_images,
+    save_state,
+)
 from swarmlet.features.backups.stack_copies import StackCopier
 from swarmlet.features.images.backup import select_files
 from swarmlet.features.images.distribution.distributor import Distributor
@@ -48,8 +62,10 @@ from swarmlet.model.backups import (
     DEFAULT_REPOSITORY,
     ERROR_CHARACTERS_MAX,
     NODES_URL,
+    Backup,
     BackupPolicy,
     BackupRepository,
+    BackupRun,
     RepositoryAccess,
     VolumeBackups,
 )
@@ -115,23 +131,42 @@ class BackupController:
         await self._consensus.read_barrier()
         state = self._state
         volume_name = request.volume[:VOLUME_NAME_CHARS_MAX]
-        stored = records_of(state).get(volume_name)
-        run = find_assigned_run(stored.value, caller) if stored else None
-        # The assignment is the volume's backup record, with either the run to carry out or the backup to restore.
-        assignment = (stored.value, run) if stored and run else find_assigned_restore(state, volume_name, caller)
-
-        self._audit.record(self._name_caller(caller), GRANT_RPC.name, volume_name, "read" if assignment else "denied")
-        if assignment is None:
-            raise BackupFailed("this node has no backup or restore of that volume")
-
-        # `record` lists the backups of the source volume. In a restore, `volume_name` is the destination, which may be
-        # another volume.
-        record, run_or_backup = assignment
+        record, run_or_backup = self._require_assignment(caller, volume_name)
         access = decrypt_access(state, self._vault, require_repository(state, run_or_backup.repository).value)
         database = (
             self._decrypt_database(require_volume(state, volume_name), record) if run_or_backup.method.is_dump else None
         )
         return Grant(access=await derive_access(access, record), database=database)
+
+    async def find_password(self, caller: NodeId, request: PasswordRequest) -> RepositoryAccess:
+        """Give an assigned node the credentials that open a volume's repository, which an earlier version has made.
+
+        Such a password protects the main one less, so a node's word that it is needed is not enough.
+        """
+        await self._consensus.read_barrier()
+        record, run_or_backup = self._require_assignment(caller, request.volume[:VOLUME_NAME_CHARS_MAX])
+        name = run_or_backup.repository
+        nodes = run_or_backup.copies if isinstance(run_or_backup, Backup) else run_or_backup.repository_nodes
+        if request.node not in nodes:
+            raise BackupFailed("that node has no part in this backup or restore")
+        access = decrypt_access(self._state, self._vault, require_repository(self._state, name).value)
+        async with open_volume_repository(self._network, self._outbound, access, record, name, request.node) as restic:
+            await restic.list_snapshots()
+            return access.model_copy(update={"password": restic.environment["RESTIC_PASSWORD"]})
+
+    def _require_assignment(self, caller: NodeId, volume_name: str) -> tuple[VolumeBackups, BackupRun | Backup]:
+        """Return a backup record with the run that a node must carry out, or the backup that it must restore.
+
+        The record is that of the source volume. In a restore, `volume_name` is the destination, which may be another.
+        """
+        state = self._state
+        stored = records_of(state).get(volume_name)
+        run = find_assigned_run(stored.value, caller) if stored else None
+        assignment = (stored.value, run) if stored and run else find_assigned_restore(state, volume_name, caller)
+        self._audit.record(self._name_caller(caller), GRANT_RPC.name, volume_name, "read" if assignment else "denied")
+        if assignment is None:
+            raise BackupFailed("this node has no backup or restore of that volume")
+        return assignment
 
     async def grant_conversion(self, caller: NodeId, request: GrantRequest) -> ConversionGrant:
         """Give a node both releases of a database service, if the committed state has it convert that volume."""
@@ -196,6 +231,7 @@ class BackupController:
         # - Within the source's stack, that is the source volume. The destination may be new, and have no service.
         # - In a copy of the stack, that is the destination volume, which the copy's own service mounts.
         service_volume = require_volume(state, record.name) if volume.stack == record.stack else volume
+        state = recall_writers(state, service_volume)
         service, mount_path = require_writer(state, service_volume, policy)
         template = self._decrypt_template(state, service, service.spec)
         return Database(service=service.id, template=template, target=mount_path, policy=policy)

@@ -111,6 +111,8 @@ def choose_directory(usual: Path, password_id: str, action: Action) -> Path:
     The usual one may hold the files of a removed repository of that name, or of its former password. They stay there,
     since they may be somebody's last backups.
     """
+    if not password_id:
+        return usual  # it is unknown until the repository is set again, and a mark without it would never match
     mark = PASSWORD_MARK_PREFIX + password_id
     marks = {entry.name for entry in usual.glob(f"{PASSWORD_MARK_PREFIX}*")}
     separate = usual.with_name(f"{usual.name}.{password_id}")  # no repository's name has a dot

@@ -25,6 +25,7 @@ from swarmlet.features.backups.node_repository import open_bridge
 from swarmlet.features.backups.restic import COMPLETE, PRIVATE_TMP, Restic, Snapshot, locate, open_restic
 from swarmlet.features.images.backup import stream_files
 from swarmlet.features.images.distribution.distributor import Distributor
+from swarmlet.migrations.v1.repositories import convert_backup_tag, derive_volume_password
 from swarmlet.model.backups import Backup, RepositoryAccess, Retention, VolumeBackups
 from swarmlet.model.ids import NodeId
 from swarmlet.outbound.rules import OutboundRules
@@ -70,7 +71,17 @@ async def open_volume_repository(
     """Open a volume's restic repository. `access` has the main password."""
     volume_access = await derive_access(access, record)
     async with open_repository(network, outbound, repository, volume_access, volume_path(record), node) as restic:
+        accept_earlier_password(restic, access, record)
         yield restic
+
+
+def accept_earlier_password(restic: Restic, access: RepositoryAccess, record: VolumeBackups) -> None:
+    """Let restic also open a volume's repository that an earlier version has made. `access` has the main password."""
+
+    async def derive() -> str:
+        return derive_volume_password(access.password, volume_path(record))
+
+    restic.fall_back_to(derive)
 
 
 async def derive_access(access: RepositoryAccess, record: VolumeBackups) -> RepositoryAccess:
@@ -93,9 +104,10 @@ async def list_backups(restic: Restic, repository: str, node: NodeId) -> list[Ba
         if COMPLETE not in snapshot.tags:
             continue
         with suppress(ValueError, TypeError):  # skip a snapshot that swarmlet did not create
-            fields = json.loads(urlsafe_b64decode(snapshot.value_of(RECORD_TAG)))
+            fields = convert_backup_tag(json.loads(urlsafe_b64decode(snapshot.value_of(RECORD_TAG))), snapshot.id)
             fields_not_in_tag = {"repository": repository, "copies": {node: snapshot.id}, "test": None}
-            backups.append(Backup.model_validate({**fields, **fields_not_in_tag}))
+            # A backup with the additional fields of a later version is not missing.
+            backups.append(Backup.model_validate({**fields, **fields_not_in_tag}, extra="ignore"))
     return backups
 
 

@@ -51,6 +51,7 @@ LISTING_BYTES_MAX = 16 << 20
 LOCKS_INSPECTED_MAX = 20
 RETRY_NOTICE = "returned error, retrying after"
 MISSING_REPOSITORY = "Is there a repository at the following location?"
+WRONG_PASSWORD = "wrong password or no key found"  # nosec B105 # restic's error
 DAMAGED_FILE = "invalid data returned"
 """restic's error for a file whose content does not match its name."""
 SSH_OPTIONS = (
@@ -63,6 +64,7 @@ PRIVATE_TMP = "/dev/shm"  # nosec B108 # in memory, and only used through mkdtem
 RESTIC_UID = 65_522
 """Neither Debian nor systemd assigns this number to an account (https://systemd.io/UIDS-GIDS)."""
 MEMORY_BYTES_MIN = 1 << 30
+PasswordFinder = Callable[[], Awaitable[str]]
 
 
 class _InputClosed(Exception):
@@ -71,6 +73,10 @@ class _InputClosed(Exception):
 
 class RepositoryNotFound(BackupFailed):
     """restic has found no repository. It reports the same error if it cannot reach the storage."""
+
+
+class WrongPassword(BackupFailed):
+    """The password opens none of the repository's keys."""
 
 
 class RepositoryLocked(BackupFailed):
@@ -130,6 +136,14 @@ class Restic:
         self._directory = directory
         self._guard = guard
         self._host_key_alias = host_key_alias
+        self._find_other_password: PasswordFinder | None = None
+
+    def fall_back_to(self, find_password: PasswordFinder) -> None:
+        """Continue with another password if the repository rejects the present one.
+
+        Only `run` can repeat its command, so call `is_initialized` before a stream or the volume helper starts.
+        """
+        self._find_other_password = find_password
 
     async def is_initialized(self) -> bool:
         """Check the credentials and the password without writing, and return whether there is a repository."""
@@ -259,6 +273,19 @@ class Restic:
 
     async def run(self, *arguments: str, timeout_s: float = QUICK_TIMEOUT_S) -> bytes:
         """Run a command that takes no input, and return its output."""
+        try:
+            return await self._run_once(arguments, timeout_s)
+        except WrongPassword:
+            find_password = self._find_other_password
+            if find_password is None:
+                raise
+        password = await find_password()
+        self._find_other_password = None
+        self._access = self._access.model_copy(update={"password": password})
+        self.environment["RESTIC_PASSWORD"] = password
+        return await self._run_once(arguments, timeout_s)
+
+    async def _run_once(self, arguments: Sequence[str], timeout_s: float) -> bytes:
         async with self._start(arguments, timeout_s) as (process, _):
             output = await _read_bounded(process.stdout, LISTING_BYTES_MAX)
         if len(output) >= LISTING_BYTES_MAX:  # a truncated listing must not be taken as complete
@@ -392,7 +419,11 @@ class Restic:
         final_lines = [line for line in lines if RETRY_NOTICE not in line] or lines
         words = " ".join(final_lines).split()
         cause = self._add_connection_failure(" ".join(words) or f"exit status {status}")
-        error_class = RepositoryNotFound if MISSING_REPOSITORY in cause else BackupFailed
+        error_class = BackupFailed
+        if MISSING_REPOSITORY in cause:
+            error_class = RepositoryNotFound
+        elif WRONG_PASSWORD in cause:
+            error_class = WrongPassword
         return error_class(f"{command} failed: {escape_unprintable(self._redact(cause))}")
 
 

@@ -241,6 +241,7 @@ async def download_backup(call: Call[BackupDownloadRequest]) -> web.Response:
         async with open_volume_repository(
             call.request.app[NETWORK], agent.outbound, access, record, backup.repository, node
         ) as restic:
+            await restic.is_initialized()
             await restic.read_stream(backup.copies[node], path, partial(send_output, client))
 
     return await run_transfer(call, f"download of backup {backup.id} of {name}", send)
@@ -286,7 +287,8 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         holds_backups = bool(stored and not stored.value.is_automatic and has_backups(state, name))
         if holds_backups:
             password_id = await asyncio.to_thread(derive_password_id, requested.password or former_password, name)
-            if stored and password_id != stored.value.password_id:
+            known_id = stored.value.password_id if stored else ""
+            if password_id != (known_id or await asyncio.to_thread(derive_password_id, former_password, name)):
                 raise refuse(name, f"the backups in repository {name} need its present password: use another name")
             if stored and requested.url != stored.value.url and not requested.url.startswith(("s3:", "sftp:")):
                 raise refuse(name, f"repository {name} has backups at {stored.value.url}: use another name")

@@ -20,7 +20,15 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.backups import dumps
-from swarmlet.features.backups.calls import GRANT_RPC, RESULT_RPC, Database, Grant, GrantRequest
+from swarmlet.features.backups.calls import (
+    GRANT_RPC,
+    PASSWORD_RPC,
+    RESULT_RPC,
+    Database,
+    Grant,
+    GrantRequest,
+    PasswordRequest,
+)
 from swarmlet.features.backups.core.access import find_assigned_restore, volume_path
 from swarmlet.features.backups.core.methods import BackupFailed, policy_of
 from swarmlet.features.backups.core.results import RunParts, RunResult, find_runs
@@ -156,7 +164,13 @@ class BackupWorker:
         """Open a volume's restic repository with credentials from the leader. `node` stores it, unless it is remote."""
         grant = await self._request_grant(volume)
         path = volume_path(record)
+
+        async def request_password() -> str:
+            access = await self._consensus.leader_calls.call(PASSWORD_RPC, PasswordRequest(volume, node))
+            return access.password
+
         async with open_repository(self._network, self._outbound, repository, grant.access, path, node) as restic:
+            restic.fall_back_to(request_password)
             yield RepositorySession(restic, grant)
 
     # Backups
@@ -335,6 +349,7 @@ class BackupWorker:
         snapshot = backup.copies[node]
         async with self._open(ref.name, record, backup.repository, node) as (restic, grant):
             try:
+                await restic.is_initialized()
                 if grant.database:
                     await self._load_dump(restic, snapshot, backup, grant.database, ref, operation.id)
                 else:

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from swarmlet.features.backups.core.recovery import build_notification_history
 from swarmlet.features.git.core import attempts
 from swarmlet.features.git.core.attempts import ATTEMPTS_MAX, AttemptEnded
 from swarmlet.features.git.core.planning import SourcePlan, SourcePlanner, build_attempt_removal
@@ -406,3 +407,14 @@ def test_a_preview_that_is_created_while_its_pull_request_closes_is_removed() ->
     followed.plan(A)
 
     assert PREVIEW not in followed.cluster.state.stacks
+
+
+def test_a_restored_cluster_posts_only_new_outcomes() -> None:
+    followed = Followed()
+    followed.succeed("a")
+    followed.cluster.now += 60
+    followed.cluster.commit(build_notification_history(followed.cluster.state, 0, followed.cluster.now))
+    assert followed.report() == []
+
+    followed.succeed("b")
+    assert followed.report() == [("b", "deployed")]

@@ -98,7 +98,8 @@ def find_unsent_results(state: ClusterState, unix_now: float) -> dict[str, Activ
 
     recent_results = []
     for stored in state.tables[ACTIVITY].objects.values():
-        if stored.value.kind is ActivityKind.DEPLOY and unix_now - stored.value.at < RESULT_SENT_WITHIN_S:
+        is_recent = unix_now - stored.value.at < RESULT_SENT_WITHIN_S and stored.value.at >= state.restored_at
+        if stored.value.kind is ActivityKind.DEPLOY and is_recent:
             recent_results.append(stored)
 
     unsent: dict[str, Activity] = {}

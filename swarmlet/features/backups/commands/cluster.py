@@ -74,8 +74,8 @@ def restore(
         print(f"dry run: {node} would hold cluster '{header.cluster}'")
     else:
         print(
-            f"{node} holds cluster '{header.cluster}'; start its agent, then join the others with empty data "
-            "directories (and new tokens: `swarmlet cluster join-token create`)"
+            f"{node} holds cluster '{header.cluster}', which does not serve yet; start its agent, then join the others "
+            "with empty data directories (and new tokens: `swarmlet cluster join-token create`)"
         )
     print(f"services, secrets and images: as of {format_time(header.taken_at, 'second')}")
     if volumes:

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import time
 from collections.abc import AsyncGenerator, Container, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
 from functools import partial
@@ -19,11 +20,13 @@ from swarmlet.features.backups.core.access import STATE_PATH, volume_path
 from swarmlet.features.backups.core.recovery import (
     COPIED_DISK,
     ClusterRestore,
+    build_notification_history,
     build_restored_state,
     plan_cluster_restore,
 )
 from swarmlet.features.backups.keys import find_repository_by_password
 from swarmlet.features.backups.repositories import (
+    accept_earlier_password,
     add_unrecorded_backups,
     derive_access,
     fetch_images,
@@ -87,8 +90,10 @@ def restore_from_file(
     def restore_images(state: "ClusterState", node: NodeId) -> Transaction:
         with asyncio.Runner() as runner, closing(BlobStore(config.images.dir)) as store:
             restorer = FileRestorer(store)
-            read_backup(file, lambda chunk: runner.run(restorer.write(chunk)))
-            return build_restored_state(state).merge(_adopt_images(state, node, runner.run(store.list_blobs())))
+            header, _ = read_backup(file, lambda chunk: runner.run(restorer.write(chunk)))
+            images = _adopt_images(state, node, runner.run(store.list_blobs()))
+        notifications = build_notification_history(state, header.taken_at, time.time())
+        return merge_all([build_restored_state(state), notifications, images])
 
     return restore_backup(config, file, other_cluster, identity, without_secrets, dry_run=dry_run, amend=restore_images)
 
@@ -164,6 +169,7 @@ def restore_from_repository(
                 return merge_all(
                     [
                         build_restored_state(state),
+                        build_notification_history(state, header.taken_at, time.time()),
                         volume_restores,
                         repository_update,
                         _adopt_images(saved, node, image_files),
@@ -194,6 +200,7 @@ async def _add_listed_backups(
     async def open_volume(record: VolumeBackups, _node: NodeId) -> AsyncGenerator[Restic, None]:
         volume_access = locate(await derive_access(access, record), volume_path(record))
         async with open_restic(OutboundRules.for_cli(os.environ), volume_access) as restic:
+            accept_earlier_password(restic, access, record)
             yield restic
 
     updated = []

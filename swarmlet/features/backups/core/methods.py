@@ -12,6 +12,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, claims_of, tasks_using
 from swarmlet.model.volumes import Volume, VolumeClass
+from swarmlet.workloads.controllers.stacks.rollback import apply_deployment
 
 METHODS_BY_IMAGE = {
     **dict.fromkeys(("postgres", "postgis", "pgvector"), BackupMethod.POSTGRES),
@@ -54,6 +55,17 @@ def find_writers(state: ClusterState, volume: Volume) -> list[Writer]:
             if claim.name == volume.name and not claim.mount.read_only:
                 writers.append(Writer(service, normpath(claim.mount.target)))
     return writers
+
+
+def recall_writers(state: ClusterState, volume: Volume) -> ClusterState:
+    """Return a state with the services that have last written to a volume. They can load its dump when none is left."""
+    if find_writers(state, volume):
+        return state
+    for deployment in reversed(state.list_activated_deployments(volume.stack)):
+        earlier_state = apply_deployment(state, deployment)
+        if find_writers(earlier_state, volume):
+            return earlier_state
+    return state
 
 
 def require_writer(state: ClusterState, volume: Volume, policy: BackupPolicy) -> Writer:

@@ -18,10 +18,13 @@ from swarmlet.features.volumes.protection.records import (
     tests_of,
 )
 from swarmlet.features.volumes.protection.schedules import list_set_volumes
+from swarmlet.model.activity import RESTORE_ENTRY, Activity, ActivityKind
+from swarmlet.model.alerts import INCIDENTS
 from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestStep, VolumeBackups
 from swarmlet.model.ids import NO_NODE, NodeId, StackName, is_test_copy
+from swarmlet.model.quantities import format_time
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, merge_all
+from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
 
@@ -154,6 +157,21 @@ def build_restored_state(state: ClusterState) -> Transaction:
             steps.append(repository.build_update(is_read_only=True, state_outdated_at=0.0, state_changed_at=0.0))
     for test in tests_of(state).values():
         steps.append(test.build_update(step=RestoreTestStep.ENDED))
+    return merge_all(steps)
+
+
+def build_notification_history(state: ClusterState, saved_at: float, now: float) -> Transaction:
+    """Keep a restored cluster from repeating the notifications of the original one.
+
+    The restore omits the feed and the incidents. An entry dates the restore, so that earlier results are not sent. The
+    open incidents of stacks return with their deliveries, since their causes are restored too.
+    """
+    text = f"the cluster was restored from its state of {format_time(saved_at, 'second')}"
+    steps = [build_write(Activity(id=RESTORE_ENTRY, at=now, kind=ActivityKind.NODE, text=text), None)]
+    for stored in state.tables[INCIDENTS].objects.values():
+        incident = stored.value
+        if incident.stack and incident.resolved_at is None and not incident.is_inhibited:
+            steps.append(build_write(incident, None))
     return merge_all(steps)
 
 

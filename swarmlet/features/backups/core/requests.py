@@ -198,7 +198,27 @@ def build_backup_restore(
         raise refuse(name, f"another volume is now named {record.volume_name}: remove it first")
     require_readable_copy(inputs, name, backup)
 
-    records_and_backups = _select_backups_to_restore(state, record, backup)
+    return _build_restore_of(inputs, _select_backups_to_restore(state, record, backup), node, force=force)
+
+
+def build_pending_restore(inputs: ReconcileInput, record: VolumeBackups) -> NewOperation:
+    """Build the operation that brings a volume back in a restored cluster, which has given up the earlier nodes.
+
+    That restore has chosen a backup for each volume. No other one is restored, and no removed volume is created again.
+    """
+    record, backup = require_backup(inputs.state, record.name, record.pending_restore)
+    require_readable_copy(inputs, record.name, backup)
+    chosen = []
+    for member_record, member_backup in _select_backups_to_restore(inputs.state, record, backup):
+        if member_record.pending_restore == member_backup.id:
+            chosen.append((member_record, member_backup))
+    return _build_restore_of(inputs, chosen, NO_NODE, force=True)
+
+
+def _build_restore_of(
+    inputs: ReconcileInput, records_and_backups: Sequence[tuple[VolumeBackups, Backup]], node: NodeId, *, force: bool
+) -> NewOperation:
+    state = inputs.state
     volumes = []
     backup_ids = {}
     for member_record, member_backup in records_and_backups:

@@ -19,7 +19,7 @@ from swarmlet.features.backups.core.methods import (
     require_writer,
 )
 from swarmlet.features.backups.core.placement import choose_storage_nodes
-from swarmlet.features.backups.core.requests import build_backup_restore
+from swarmlet.features.backups.core.requests import build_pending_restore
 from swarmlet.features.backups.core.restore_tests import advance_test
 from swarmlet.features.backups.core.results import (
     RunParts,
@@ -758,8 +758,7 @@ def _continue_restore(
     if state.operation_of(volume):
         return None
     try:
-        # Only the restore of a whole cluster leaves restores pending, and that has given up the earlier nodes.
-        return build_backup_restore(inputs, record.name, record.pending_restore, force=True).transaction
+        return build_pending_restore(inputs, record).transaction
     except AdmissionError as refusal:
         # Give up if the volume still has its data. Otherwise its services have nothing to run on, so keep trying.
         if is_available(inputs, volume.node) and not is_missing(inputs, volume):

@@ -101,8 +101,19 @@ def list_unreported(state: ClusterState, attempt: GitAttempt) -> Iterator[Commit
         has_outcome = commit.reported is not None and commit.reported not in _OPEN_STATES
         if commit_state is commit.reported or (has_outcome and commit_state is CommitState.PENDING):
             continue
+        if _predates_restore(state, attempt, commit):
+            continue
         outcome = _find_preview_outcome(state, attempt, commit)
         yield CommitStatus(attempt.stack, commit.hash, commit_state, commit.deployment, outcome)
+
+
+def _predates_restore(state: ClusterState, attempt: GitAttempt, commit: TriedCommit) -> bool:
+    """Return whether a commit's status is from before the cluster's restore. The former cluster has posted it."""
+    stored = find_deployment(state, attempt.stack, commit)
+    if stored is None:
+        return bool(commit.failure) and attempt.started_at < state.restored_at
+    deciding = find_deciding_deployment(state, stored.value)
+    return bool(deciding.timeline) and deciding.timeline[-1].at < state.restored_at
 
 
 def _find_preview_outcome(state: ClusterState, attempt: GitAttempt, commit: TriedCommit) -> RehearsalOutcome | None:

@@ -143,7 +143,9 @@ def build_restore(
     for volume in existing:
         _require_managed(volume)
         _require_sanitized(inputs.state, volume)
-        if volume.node != existing[0].node:
+        # Lost data cannot be moved, and need not be: the volumes of lost nodes all get the same new one.
+        are_both_lost = is_data_lost(inputs, volume) and is_data_lost(inputs, existing[0])
+        if volume.node != existing[0].node and not are_both_lost:
             raise _refusal(volume.name, f"it is not on the node of volume {existing[0].name}: move it there first")
         if not force:
             _require_node_accounted_for(inputs, volume)

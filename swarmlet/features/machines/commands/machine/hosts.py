@@ -156,7 +156,8 @@ def restore(
 ) -> None:
     """Restore a cluster from its backups onto new servers over SSH.
 
-    Works like 'swarmlet machine init'. The cluster then restores its volumes and starts its services.
+    Works like 'swarmlet machine init'. It ends when the volumes are restored and the stacks serve, and fails if they do
+    not.
     """
     from swarmlet.features.machines.commands.provisioning.setup import SetupOptions, set_up_hosts
 

@@ -39,6 +39,7 @@ from swarmlet.features.machines.commands.provisioning.logins import Logins, form
 from swarmlet.features.machines.commands.provisioning.preflight import examine_host, probe_hosts
 from swarmlet.features.machines.commands.provisioning.readiness import check_readiness
 from swarmlet.features.machines.commands.provisioning.releases import publish_release, select_release
+from swarmlet.features.machines.commands.provisioning.restored_stacks import wait_until_restored
 from swarmlet.features.machines.endpoints import GET_RELEASES
 from swarmlet.features.machines.release import Release
 from swarmlet.features.machines.ssh import steps
@@ -150,6 +151,7 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
             _Setup(cluster, release, uploads_release, options).run(hosts)
         with heartbeat("testing the hosts"):
             untested = check_readiness(cluster.client, {plan.name for plan in plans})
+        restore_report = wait_until_restored(cluster.client) if options.repository else []
 
     for name, reason in untested.items():
         print_warnings(WarningKind.UNTESTED_MACHINE.describe(f"{name} was not tested with a container: {reason}"))
@@ -158,6 +160,8 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
         summary += f", {len(untested)} set up but not tested"
     if not changed_host_count and not uploads_release:
         summary += "; nothing was changed"
+    for line in restore_report:
+        summary += f"\n{line}"
     if options.creates_cluster:
         summary += f"\ncontext {cluster.context} is in use"
     print_result(plans, summary)
