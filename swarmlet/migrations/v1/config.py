@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from swarmlet.errors import SwarmletError
 from swarmlet.model.redaction import has_credentials
 from swarmlet.node.config.values import format_toml_value
 
@@ -42,15 +41,11 @@ URL_KEYS = {
 """What to do about each URL that contains a credential."""
 
 
-class ConfigNotConvertible(SwarmletError):
-    """The configuration uses a feature that the present version lacks."""
-
-
 def list_obstacles(text: str) -> list[str]:
     """Return a message for each key of a `node.toml` that prevents its conversion."""
     try:
         document = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
         return [f"The configuration is not valid TOML: {error}. Correct it."]
     return _list_obstacles(document)
 
@@ -58,11 +53,12 @@ def list_obstacles(text: str) -> list[str]:
 def convert_config(text: str) -> str:
     """Return a `node.toml` in the present format. The lines of removed keys become comments.
 
-    Raises:
-        ConfigNotConvertible: If `list_obstacles` finds something.
+    Use the result only if `list_obstacles` finds nothing. Invalid TOML is returned as it is, for the loader to report.
     """
-    if obstacles := list_obstacles(text):
-        raise ConfigNotConvertible(" ".join(obstacles))
+    try:
+        tomllib.loads(text)
+    except (tomllib.TOMLDecodeError, RecursionError):
+        return text
     return "".join(_convert_statement(statement) for statement in _split_statements(text))
 
 

@@ -1,20 +1,30 @@
 """Convert the files that version 1 has left on a host, apart from the Raft log.
 
 Every step can be repeated, and replaces a file atomically, so a conversion that was interrupted simply runs again.
+
+These need no conversion: the node's identity and keys, the audit log, the archives of logs, metrics and crashes, the
+caches of keys and bundles, leases and fences, the image store, the trees of volumes, and the labels of containers.
 """
 
+import asyncio
 import json
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from swarmlet._util.atomic_file import write_atomically
+from swarmlet._util.atomic_file import sync_directory, write_atomically
 from swarmlet.cluster.pki.trust_file import TRUST_FILE
 from swarmlet.migrations.v1.config import convert_settings
+from swarmlet.migrations.v1.data_plane import replace_process
+from swarmlet.migrations.v1.links import remove_links
+from swarmlet.migrations.v1.markers import convert_markers
 from swarmlet.node.config import Config
 from swarmlet.node.config.live import FILE_NAME as SETTINGS_FILE
 
 PREPARED_FILES = (SETTINGS_FILE, TRUST_FILE)
 """The files of the data directory that `prepare` changes."""
+OBSOLETE_FILES = ("receivers", "audit/shipped")
+"""A copy of the old state's alert receivers, which the agent writes anew, and the position of the audit log's sink."""
 
 
 def is_version_1(data_dir: Path) -> bool:
@@ -37,7 +47,17 @@ def prepare(data_dir: Path) -> None:
 
 
 def finish(config: Config) -> None:
-    """Convert the other files, once the cluster's state has been converted. No agent of this node may run."""
+    """Convert the other files, once the cluster's state has been converted. No agent of this node may run.
+
+    Blocks, and starts an event loop of its own. Raises `OSError` or `NftablesError`.
+    """
+    convert_markers(config.volumes.dir)
+    asyncio.run(replace_process(config.data_dir))
+    remove_links(config.address.port)
+    for name in OBSOLETE_FILES:
+        with suppress(FileNotFoundError):
+            (config.data_dir / name).unlink()
+            sync_directory((config.data_dir / name).parent)
 
 
 def _read_object(path: Path) -> dict[str, Any]:

@@ -142,7 +142,7 @@ class DataPlaneSupervisor:
             reader, writer = await self._connect()
             self.start_problem = ""
             connected_at = time.monotonic()
-            self.pid = _peer_pid(writer)
+            self.pid = read_peer_pid(writer)
             self._expects_heartbeats = True
 
             try:
@@ -237,7 +237,7 @@ class DataPlaneSupervisor:
         self.start_problem = problem
 
 
-def _peer_pid(writer: asyncio.StreamWriter) -> int:
+def read_peer_pid(writer: asyncio.StreamWriter) -> int:
     """Return the id of the process at the other end of a Unix socket (unix(7))."""
     credentials = writer.get_extra_info("socket").getsockopt(
         socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size
