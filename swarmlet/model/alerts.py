@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Self
 from urllib.parse import urlsplit
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, model_validator
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.secrets import Ciphertext
@@ -27,11 +27,6 @@ Some of its other services run programs, read files, or use D-Bus or syslog.
 """
 APPRISE_PLAINTEXT_SCHEMES = ("gotify", "mailto", "matrix", "mmost", "ntfy", "rocket", "signal")
 NTFY_URL_WITH_TOPIC = re.compile(r"ntfys?://[^/?#]+/[\w-]")
-USE_APPRISE_FOR_MAIL = "Use the kind apprise with mailtos://USER:PASSWORD@HOST:587?from=SENDER&to=RECIPIENT"
-REMOVED_RECEIVER_KINDS = {
-    "mail": USE_APPRISE_FOR_MAIL,
-    "ntfy": "Use the kind apprise with https://ntfy.sh/TOPIC or ntfys://HOST/TOPIC",
-}
 
 
 class AlertRule(StrEnum):
@@ -102,18 +97,9 @@ class ReceiverAddress(FrozenModel):
     plaintext: bool = False
     """Allow `http://`, and the unencrypted services of apprise."""
 
-    @field_validator("kind", mode="before")
-    @classmethod
-    def _refuse_removed_kind(cls, kind: object) -> object:
-        if isinstance(kind, str) and kind in REMOVED_RECEIVER_KINDS:
-            raise ValueError(f"the kind {kind} was removed. {REMOVED_RECEIVER_KINDS[kind]}")
-        return kind
-
     @model_validator(mode="after")
     def _check(self) -> Self:
         """Validate the URL and the credentials for the receiver's kind."""
-        if self.url.startswith(("smtp://", "smtps://")):
-            raise ValueError(f"SMTP URLs are not supported. {USE_APPRISE_FOR_MAIL}")
         if self.kind is ReceiverKind.APPRISE:
             return self._check_apprise()
 

@@ -79,7 +79,7 @@ def test_listing_a_context_does_not_show_its_token() -> None:
         ("service stop shop.web", "no such command 'service stop': use 'swarmlet stop STACK.SERVICE'"),
         ("node ls", "no such command 'node ls': use 'swarmlet machine ls'"),
         ("node update", "no such command 'node': use 'swarmlet machine'"),
-        ("volume restore data", "no such command 'volume restore': use 'swarmlet restore --volume VOLUME'"),
+        ("stack rm shop", "no such command 'stack rm': use 'swarmlet rm STACK'"),
         ("service logs -f shop.web", "no such command 'service logs': use 'swarmlet logs'"),
     ],
 )

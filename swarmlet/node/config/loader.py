@@ -46,14 +46,6 @@ MESSAGES = {
     "bool_type": "must be true or false",
     "tuple_type": 'must be a list, as in ["one", "two"]',
 }
-UNSUPPORTED_KEYS = {
-    "audit.sink": "Remove it, and export the log with 'swarmlet auth audit --follow'",
-    "audit.sink_token_file": "Remove it, and export the log with 'swarmlet auth audit --follow'",
-    "audit.sink_ca_file": "Remove it, and export the log with 'swarmlet auth audit --follow'",
-    "proxy.direct": "Remove it: the data plane relays tasks' traffic. For more throughput, raise proxy.cores",
-    "proxy.unencrypted_networks": "Remove it: traffic between nodes is always encrypted",
-}
-"""The alternative to each key of a feature that swarmlet does not have."""
 
 
 class ConfigError(SwarmletError):
@@ -224,10 +216,6 @@ def _describe_validation_error(model: type[BaseModel], details: "ErrorDetails") 
 
 def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
     """Return an error message for an unknown key that suggests the closest known key."""
-    alternative = UNSUPPORTED_KEYS.get(".".join(location))
-    if alternative is not None:
-        return f"is not supported. {alternative}"
-
     # Look for a similar key in the section where the unknown key stands.
     *sections, name = location
     parent_model: type[BaseModel] | None = model

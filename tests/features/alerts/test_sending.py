@@ -206,13 +206,12 @@ def test_a_bad_address_is_refused_without_being_quoted(fields: dict) -> None:
 @pytest.mark.parametrize(
     ("kind", "url", "alternative"),
     [
-        ("ntfy", "https://ntfy.sh/hidden", "apprise with https://ntfy.sh/TOPIC"),
-        ("mail", "smtp://hidden:587", "apprise with mailtos://"),
-        ("apprise", "smtps://hidden", "apprise with mailtos://"),
-        ("webhook", "smtp://hidden", "apprise with mailtos://"),
+        ("pigeon", "https://hidden", "'webhook' or 'apprise'"),
+        ("apprise", "smtps://hidden", "mailtos"),
+        ("webhook", "smtp://hidden", "expected https://"),
     ],
 )
-def test_a_removed_kind_or_scheme_is_refused_with_the_alternative(kind: str, url: str, alternative: str) -> None:
+def test_an_unknown_kind_or_scheme_is_refused_with_the_alternative(kind: str, url: str, alternative: str) -> None:
     with pytest.raises(ValueError, match=alternative) as caught:
         ReceiverAddress(kind=kind, url=url)
 

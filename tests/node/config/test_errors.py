@@ -96,8 +96,6 @@ def test_missing_key_error_has_a_description_and_an_example() -> None:
         ("[ingress]\nhttp_port = 8421", "ingress.http_port", "conflicts with this node's own ports"),
         ('[ingress]\ntrusted_proxies = ["10.0.0.1/8"]', "ingress.trusted_proxies[0]", "must be a CIDR range"),
         ('[proxy]\nlisten_address = "eth0"', "proxy.listen_address", "must be an IP address without a port"),
-        ("[proxy]\ndirect = true", "proxy.direct", "is not supported. Remove it: the data plane relays"),
-        ('[proxy]\nunencrypted_networks = ["10.1.0.0/16"]', "proxy.unencrypted_networks", "is always encrypted"),
         (
             '[runtime]\npodman_socket = "/run/p.sock"',
             "runtime.podman_socket",

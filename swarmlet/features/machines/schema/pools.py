@@ -2,21 +2,12 @@
 
 from typing import Annotated, Self
 
-from pydantic import BeforeValidator, Field, JsonValue, model_validator
+from pydantic import Field, JsonValue, model_validator
 
 from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.features.nodes.schema.identity import DAY_S, LabelName, LabelValue
 from swarmlet.model.machines import POOL_MACHINES_MAX, MachineOffer, ProviderKind
 from swarmlet.model.service.placement import TaintEffect
-
-
-def _refuse_removed_provider(name: object) -> object:
-    if name in ("libvirt", "standby"):
-        raise ValueError(f"the {name} provider was removed. Use the command provider with a script of your own")
-    return name
-
-
-DeclaredProvider = Annotated[ProviderKind, BeforeValidator(_refuse_removed_provider)]
 
 
 class PoolTaint(RequestModel):
@@ -30,7 +21,7 @@ class PoolTaint(RequestModel):
 class NodePoolSpec(ApiModel):
     """The configuration of a node pool."""
 
-    provider: DeclaredProvider
+    provider: ProviderKind
     settings: dict[str, JsonValue] = Field(default_factory=dict)
     """The provider's settings. Responses contain them only for admins."""
     min_count: int = Field(default=0, ge=0, le=POOL_MACHINES_MAX)

@@ -9,8 +9,9 @@ from pydantic import BaseModel, Field, JsonValue
 from swarmlet._util.text_files import UnreadableFile, read_text
 from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.errors import ActionFailed
-from swarmlet.features.machines.schema.pools import DeclaredProvider, NodePoolSpec
+from swarmlet.features.machines.schema.pools import NodePoolSpec
 from swarmlet.features.machines.ssh.declaration import parse_document
+from swarmlet.model.machines import ProviderKind
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
@@ -18,7 +19,7 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 class ProviderFile(ApiModel):
     """The part of a pool file that describes its provider."""
 
-    provider: DeclaredProvider
+    provider: ProviderKind
     settings: dict[str, JsonValue] = Field(default_factory=dict)
     credentials: list[str] = Field(default_factory=list)
     """`NAME` for an environment variable, or `NAME=FILE` with a path relative to the pool file."""

@@ -27,16 +27,11 @@ def test_example_has_valid_provider_settings(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("kind", [PoolFile, ProviderFile])
-@pytest.mark.parametrize("provider", ["libvirt", "standby"])
-def test_removed_provider_is_refused_with_the_alternative(
-    tmp_path: Path, kind: type[ProviderFile], provider: str
-) -> None:
+def test_unknown_provider_is_refused_with_the_known_ones(tmp_path: Path, kind: type[ProviderFile]) -> None:
     file = tmp_path / "pool.yaml"
-    file.write_text(f"{{provider: {provider}, max_count: 1}}")
+    file.write_text("{provider: cellar, max_count: 1}")
 
-    with pytest.raises(
-        ActionFailed, match=rf"pool\.yaml: provider: the {provider} provider was removed. Use the command"
-    ):
+    with pytest.raises(ActionFailed, match=r"pool\.yaml: provider: .*'command'"):
         read_file(kind, file)
 
 
