@@ -354,7 +354,7 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     is_quiescent: bool = False
     """Whether nothing could change the data from its snapshot on, except for this deployment's own tasks."""
     next_generations: dict[PublicName, int] = Field(default_factory=dict)
-    """Only release 0.1.0 uses it."""
+    """Unused. Data of version 2 has it, and its nodes read it."""
     watch: TrafficWatch | None = None
     """None if its stack's traffic is not measured. The cluster then never restores its snapshot unasked."""
     operations: tuple[PublicName, ...] = ()

@@ -1,8 +1,4 @@
-"""The choice of newer tags, for the schemes of real images.
-
-The expected tags were written without knowledge of the code. Its first run got 107 of 111: it missed three updates,
-and led from `latest-pg16` to `latest-pg17`.
-"""
+"""The choice of newer tags, for the schemes of real images."""
 
 from pathlib import Path
 

@@ -1,12 +1,11 @@
-"""Rehearsals of 20 harmful and 20 harmless releases, which were written without sight of the rehearsal's checks.
+"""Rehearsals of 20 harmful and 20 harmless releases.
 
 Each stack in `applications/verdicts` is deployed once, and `-k STACK` selects it: `shop` (PostgreSQL), `forum`
 (MariaDB), `notes` (SQLite) or `wiki` (files). Its `releases.yaml` has the current release, and each case's changes
 and source. A case adapts the mechanism of its source to the stack. `-k loses` selects the releases that lose rows,
 columns or files, and `-rA` shows all reports.
 
-The first run stopped all 20 harmful releases, but also 18 harmless ones. The control clone was added in response, so
-the set no longer measures how the checks do on unseen releases.
+The checks are fitted to this set, so it does not measure how they do on unseen releases.
 """
 
 import json

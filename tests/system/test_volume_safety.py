@@ -1,6 +1,6 @@
 """Everyday work never starts a database on an empty or stale volume, splits a shared one, or runs two writers.
 
-Each test reproduces a way in which swarmlet once lost data while it reported a healthy service.
+Each test covers a way to lose data while the service looks healthy.
 """
 
 import json

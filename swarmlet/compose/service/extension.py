@@ -420,7 +420,7 @@ class SwarmletExtensionFields(ComposeMapping):
     """
     replace_after_s = key(read.duration, None, name="replace_after")
     """How long a node may be [silent](../concepts/failure-handling.md#silent-nodes) before these tasks are replaced.
-    Default: `scheduling.replace_after` (20s).
+    Default: `scheduling.replace_after`.
     """
     pin_to_data = key(read.boolean, True)
     """`false` lets tasks start on a node that lacks their volumes and host paths, instead of [waiting for their

@@ -1,1 +1,1 @@
-"""Clones of running stacks, and rehearsals of a release on them."""
+"""Isolated clones of running stacks, with their data."""

@@ -1,4 +1,4 @@
-"""Name the stacks that still run with a password which their template publishes, as version 0.1.0 installed them.
+"""Name the stacks that still run with a password which their template publishes, as format version 2 installed them.
 
 An installation now keeps every password in a stored variable. So a password that the installed Compose file spells out
 is the catalogue's. Only its user can change it, because the application has stored it too.

@@ -1,1 +1,1 @@
-"""The commands that clone a stack and rehearse a deploy."""
+"""`swarmlet preview`: clone a stack, and list its clones."""

@@ -1,1 +1,1 @@
-"""`swarmlet status`, `node` and `cluster`."""
+"""`swarmlet status`, `cluster`, and the commands of `machine` that change a node's record."""

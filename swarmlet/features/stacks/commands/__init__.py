@@ -1,1 +1,1 @@
-"""`swarmlet deploy`, `plan`, `ps`, `logs`, `run`, `top`, `stack`, `service`, `task`, `job` and `network`."""
+"""The commands that show and operate deployed stacks and their services, tasks, jobs, variables and networks."""

@@ -1,4 +1,4 @@
-"""`swarmlet volume`: create, move, snapshot, restore and remove volumes."""
+"""`swarmlet volume`: create, move, snapshot, import, export and remove volumes."""
 
 import sys
 from typing import Annotated

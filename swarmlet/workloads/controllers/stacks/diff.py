@@ -189,7 +189,7 @@ def _name_hidden_paths(routes: Iterable[HttpRoute], written: WrittenValues) -> d
     """Return a distinct stand-in for each path that may come from a variable, since paths are in the fields' names."""
     stand_ins: dict[str, str] = {}
     for route in routes:
-        # Version 0.1.0 has marked no route, so the files decide wherever they are known.
+        # Data from before feature level 3 marks no route, so the files decide wherever they are known.
         is_hidden = (route.is_path_private or written.is_known) and not written.has_path(route.path)
         if is_hidden and route.path not in stand_ins:
             stand_ins[route.path] = f"/(hidden {len(stand_ins) + 1})" if stand_ins else HIDDEN_PATH
