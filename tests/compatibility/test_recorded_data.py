@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from lab.cluster import Cluster, cluster, eventually
+from lab.earlier import COMMITS
 from recordings import RECORDINGS
 from recordings.cluster_data import REPOSITORY, ROWS, WITHIN_S, read_rows
 from soaking.machines import give_clock, set_clock
@@ -27,7 +28,23 @@ def recording(request: pytest.FixtureRequest) -> Path:
 
 @pytest.fixture
 def facts(recording: Path) -> Any:
-    return json.loads((recording / "facts.json").read_text())
+    recorded = json.loads((recording / "facts.json").read_text())
+    return rename_first_facts(recorded) if recording.name == COMMITS[0] else recorded
+
+
+def rename_first_facts(facts: Any) -> Any:
+    """Return the facts of version 1 under the names that the changelog gives."""
+    replies = facts["cluster"]
+    for stack in replies["stacks"]:
+        stack["deployment"] = stack.pop("revision_number")
+    for policy in replies["policies"]:
+        del policy["rules"]  # its one rule allows everything
+    for revision in replies["stacks/shop/revisions"]:
+        del revision["service_revisions"]
+    replies["stacks/shop/deployments"] = replies.pop("stacks/shop/revisions")
+    replies["stacks/shop/source?deployment=1&reveal=1"] = replies.pop("stacks/shop/source?revision=1&reveal=1")
+    facts["kinds"] = ["deployments" if kind == "stack-revisions" else kind for kind in facts["kinds"]]
+    return facts
 
 
 @pytest.fixture

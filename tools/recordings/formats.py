@@ -126,6 +126,9 @@ def _add_codecs(schema: Schema) -> None:
     schema.add("gossip exchange", gossip_codec._EXCHANGE_DECODER.type)
     schema.add("gossip liveness codes", Literal[" ".join(gossip_codec.LIVENESS_CODES)])
     schema.add("gossip encryption version", Literal[versions.GOSSIP_ENCRYPTION_VERSION])
+    for name, number in vars(versions).items():
+        if name.endswith("_FORMAT"):
+            schema.add(f"format number {name}", Literal[number])
     for name, (lowest, highest) in {"gossip": versions.GOSSIP_VERSIONS, "rpc": versions.PEER_STREAM_VERSIONS}.items():
         for version in range(lowest, highest + 1):
             schema.add(f"{name} version {version}", None)
