@@ -8,8 +8,9 @@ import pyrage
 import pytest
 
 from lab.cluster import cluster, eventually
-from swarmlet.cluster.recovery.backup_decryption import verify_backup
+from swarmlet.cluster.recovery.backup_decryption import BackupSummary, verify_backup
 from swarmlet.cluster.recovery.backup_file import BadBackup
+from swarmlet.migrations.saved_states import load_saved_state
 
 pytestmark = pytest.mark.cluster
 
@@ -18,6 +19,10 @@ def an_age_key(file: Path) -> str:
     identity = pyrage.x25519.Identity.generate()
     file.write_text(f"# public key: {identity.to_public()}\n{identity}\n")
     return str(identity.to_public())
+
+
+def verify(file: Path, key_file: Path) -> BackupSummary:
+    return verify_backup(load_saved_state(file, key_file).backup, key_file)
 
 
 def test_t6_11_only_a_current_recipient_can_decrypt_and_restore_a_backup(tmp_path: Path) -> None:
@@ -34,10 +39,10 @@ def test_t6_11_only_a_current_recipient_can_decrypt_and_restore_a_backup(tmp_pat
         assert not worker.get("/v1/secrets")["items"][0]["versions"][0]["is_lost"]
 
         assert "\ndecrypted: 1 value" in voter.cli("cluster", "backup", "verify", str(backup), "-i", str(ada)).stdout
-        assert verify_backup(backup, voter.data_directory / "node.key").values == 1
+        assert verify(backup, voter.data_directory / "node.key").values == 1
         for key in (former, worker.data_directory / "node.key"):
             with pytest.raises(BadBackup, match="can't decrypt any"):
-                verify_backup(backup, key)
+                verify(backup, key)
         former.write_text(an_age_key(former))
         assert (
             "has a public key"
@@ -99,4 +104,4 @@ def test_backup_can_be_restored_without_a_key_and_its_secrets_set_again(tmp_path
         assert "lost" not in voter.cli("secret", "ls").stdout
         assert voter.request("POST", "/v1/join-tokens", {})["token"]
         voter.cli("cluster", "backup", "save", str(tmp_path / "later"))
-        assert verify_backup(tmp_path / "later", voter.data_directory / "node.key").values >= 2
+        assert verify(tmp_path / "later", voter.data_directory / "node.key").values >= 2

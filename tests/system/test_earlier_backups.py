@@ -9,7 +9,7 @@ import pytest
 
 from lab import backup_servers, distribution, earlier, image
 from lab.cluster import Agent, cluster, eventually
-from lab.servers import prepare_root, server_lab
+from lab.servers import ServerLab, prepare_root, server_lab
 from tests.system.databases import WITHIN_S
 from tests.system.test_first_machine import run
 from tests.system.test_volume_recovery import gateway_of
@@ -26,7 +26,6 @@ WEB = {
     "build": ".",
     "command": ["httpd", "-f", "-p", "80", "-h", "/data"],
     "secrets": ["pin"],
-    "volumes": ["data:/data"],
     "stop_grace_period": "0s",
     "x-swarmlet": {"ingress": HOST},
 }
@@ -86,6 +85,12 @@ def make_backed_up_site(commit: str, directory: Path) -> str:
         return agent.cli(*repository, "password", "default").stdout
 
 
+def list_sets(lab: ServerLab) -> list[str]:
+    """Return the ids of the site's backups, oldest first."""
+    view = json.loads(run(lab, "backup", "ls", "shop", "--output=json"))
+    return [backup_set["id"] for backup_set in view["sets"]]
+
+
 @pytest.mark.parametrize("commit", earlier.COMMITS)
 def test_one_command_brings_the_site_back_on_a_new_server(
     commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -115,6 +120,12 @@ def test_one_command_brings_the_site_back_on_a_new_server(
 
             # The earlier version's backups stay usable beside new ones.
             run(lab, "backup", "repository", "take-over", "default", "--yes")
+            earlier_sets = list_sets(lab)
+            run(lab, "backup", "test", "shop")
             run(lab, "backup", "shop")
-            view = json.loads(run(lab, "backup", "ls", "shop", "--output=json"))
-            assert view, view
+            assert len(set(list_sets(lab)) - set(earlier_sets)) == 1
+
+            snapshots = tmp_path / "s3" / backup_servers.BUCKET / "volumes/shop/shop_data/snapshots"
+            former_count = len(list(snapshots.iterdir()))
+            run(lab, "backup", "rm", "shop", earlier_sets[-1], "--yes", "--force")
+            eventually("it is pruned", lambda: len(list(snapshots.iterdir())) < former_count, WITHIN_S, 0.5)

@@ -72,7 +72,10 @@ class NodeKey:
         except OSError as error:
             raise BadNodeKey(f"{path} can't be used: {error.strerror}") from error
         except ValueError as error:
-            raise BadNodeKey(f"{path} is damaged: remove this node from the cluster and join it again") from error
+            raise BadNodeKey(
+                f"{path} is damaged. Put a copy of it back, or join the cluster as a new node. If this is its only "
+                "voter, keep the data directory and restore a backup into another one."
+            ) from error
 
     def sign(self, purpose: str, message: bytes) -> bytes:
         """Sign a message for the given purpose."""

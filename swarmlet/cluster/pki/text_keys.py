@@ -36,13 +36,7 @@ class StateKeyring:
     @classmethod
     def load(cls, vault: Vault, state: ClusterState) -> "StateKeyring":
         """Build a keyring from the stored state keys that a vault can decrypt."""
-        keys = [stored.value for stored in state.tables[STATE_KEYS].objects.values()]
-        # The first key encrypts new texts, so a key that a former voter may know must sort last. When a voter leaves,
-        # all state keys are re-encrypted with a new data key. A key is therefore older than that departure if its
-        # current data key (`secret.by`) differs from its first one.
-        keys.sort(key=lambda key: (key.secret.by != key.first_encrypted_by, key.id))
-        readable_keys = [key for key in keys if not vault.is_data_key_missing(state, key.secret)]
-        return cls({key.id: vault.decrypt(state, key.secret) for key in readable_keys})
+        return cls(decrypt_state_keys(vault, state))
 
     @property
     def ids(self) -> Set[bytes]:
@@ -104,6 +98,17 @@ class TransactionTexts:
         if reason and keys.ids:
             reason = TEXT_MARK + b64encode(keys.encrypt(REASON_PLACE, reason)).decode()
         return replace(self._transaction, operations=tuple(operations), reason=reason)
+
+
+def decrypt_state_keys(vault: Vault, state: ClusterState) -> dict[str, bytes]:
+    """Return the state keys that a vault can decrypt, by their ids. The one for new texts comes first."""
+    keys = [stored.value for stored in state.tables[STATE_KEYS].objects.values()]
+    # The first key encrypts new texts, so a key that a former voter may know must sort last. When a voter leaves,
+    # all state keys are re-encrypted with a new data key. A key is therefore older than that departure if its
+    # current data key (`secret.by`) differs from its first one.
+    keys.sort(key=lambda key: (key.secret.by != key.first_encrypted_by, key.id))
+    readable_keys = [key for key in keys if not vault.is_data_key_missing(state, key.secret)]
+    return {key.id: vault.decrypt(state, key.secret) for key in readable_keys}
 
 
 def decrypt_reason(state: ClusterState, reason: str) -> str:

@@ -6,10 +6,12 @@ A node must authorize peers before it has the Raft log. The join response seeds 
 from pathlib import Path
 from typing import Self
 
+from pydantic import ValidationError
+
 from swarmlet._util.atomic_file import write_atomically
 from swarmlet.cluster.pki.roots import list_root_cas
 from swarmlet.cluster.pki.trust import TrustedNodes
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import SwarmletError, quote_for_message
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.identity import NodeIdentity
 from swarmlet.model.state import ClusterState
@@ -79,8 +81,23 @@ def load_trust_bundle(data_dir: Path) -> TrustBundle:
         return TrustBundle()
     except OSError as error:
         raise BadTrustFile(f"{path} can't be read: {error.strerror}") from error
-    except ValueError as error:
-        raise BadTrustFile(f"{path} is damaged: delete it and run `swarmlet join` with a new token") from error
+    except ValidationError as error:
+        raise BadTrustFile(_describe_unreadable(path, error)) from error
+
+
+def _describe_unreadable(path: Path, error: ValidationError) -> str:
+    fault = error.errors(include_url=False, include_input=False)[0]
+    # A failing disk does not produce a well-formed object.
+    if fault["loc"]:
+        field = quote_for_message(".".join(map(str, fault["loc"])))
+        return (
+            f"{path} is in the format of another version of swarmlet (at {field}), and was left unchanged. "
+            "Run the version that wrote it."
+        )
+    return (
+        f"{path} is damaged. On a voter, move it away and run `swarmlet cluster ca recover`, which rebuilds it from "
+        "the log. On a worker, move it away and run `swarmlet join` with a new token."
+    )
 
 
 def save_trust_bundle(data_dir: Path, bundle: TrustBundle) -> None:

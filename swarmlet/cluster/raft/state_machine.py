@@ -222,7 +222,7 @@ class ClusterStateReplica:
         return is_cluster_object
 
     def problems(self) -> list[str]:
-        """Return one line for each service or object that a newer agent wrote and this one can't read."""
+        """Return one line for each service or object that this agent can't read."""
         by_name: dict[str, str] = {}
         for key, unreadable in self.state.unreadable.items():
             by_name.setdefault(unreadable.service or key, unreadable.problem)
@@ -230,8 +230,8 @@ class ClusterStateReplica:
         problems = []
         for name, problem in sorted(by_name.items())[:UNREADABLE_SHOWN_MAX]:
             problems.append(
-                f"{name} was written by a newer version and can't be fully read here ({problem}): its running tasks "
-                "are left unchanged; upgrade this node"
+                f"{name} is in a format that this version can't fully read ({problem}). Its running tasks are left "
+                "unchanged. If another node runs a newer version, upgrade this one."
             )
         if len(by_name) > UNREADABLE_SHOWN_MAX:
             problems.append(f"{len(by_name) - UNREADABLE_SHOWN_MAX} more objects can't be read here")

@@ -31,6 +31,14 @@ from swarmlet.model.state import ClusterState, TextKeyLoader, load_no_text_keys
 from swarmlet.model.transaction import Transaction, build_write
 
 
+class OpenedBackup(NamedTuple):
+    """A backup's content, with the data keys that are available for it."""
+
+    header: BackupHeader
+    store: Store
+    vault: Vault | None
+
+
 class BackupSummary(NamedTuple):
     """A summary of a verified backup's contents."""
 
@@ -42,19 +50,29 @@ class BackupSummary(NamedTuple):
     recipients: tuple[str, ...]
 
 
-def verify_backup(file: Path, key_file: Path | None, take_images: Take = discard_chunk) -> BackupSummary:
-    """Verify a backup and summarize it. With a key file, also test decryption of all encrypted data.
+def open_backup(file: Path, key_file: Path | None, take_images: Take = discard_chunk) -> OpenedBackup:
+    """Read a backup as it was written, with the keys of a key file, or else those in its header.
 
-    Raises `BadBackup` or an error from reading the key.
+    Its readers call `migrations.saved_states` instead. Raises `BadBackup` or an error from reading the key.
     """
     head, store = load_backup(file, take_images)
+    if key_file is None:
+        return OpenedBackup(head, store, load_vault_from_header(head))
+    state = build_state_from_store(store, load_no_text_keys)
+    return OpenedBackup(head, store, load_vault_from_key_file(state, key_file))
+
+
+def verify_backup(backup: OpenedBackup, key_file: Path | None) -> BackupSummary:
+    """Summarize a backup. If a key file has opened it, also test decryption of all encrypted data.
+
+    Raises `BadBackup`.
+    """
+    head, store, vault = backup
     state = build_state_from_store(store, load_no_text_keys)
     encrypted_fields = list(iter_encrypted_fields(state))
 
-    if key_file is not None:
+    if key_file is not None and vault is not None:
         # Decrypt every field, except fields that are allowed to have lost their key.
-        vault = load_vault_from_key_file(state, key_file)
-
         def is_accepted_loss(entry: EncryptedField) -> bool:
             may_be_lost = _may_be_undecryptable(state, entry.stored.value)
             return may_be_lost and vault.is_data_key_missing(state, entry.ciphertext)

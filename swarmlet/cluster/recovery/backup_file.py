@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from swarmlet._util.atomic_file import open_atomic_replacement
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import SwarmletError, quote_for_message
 from swarmlet.model.releases.versions import BACKUP_FORMAT
 
 MAGIC = b"SWLTBKUP"
@@ -193,6 +193,11 @@ def _parse_header(content: bytes) -> BackupHeader:
             raise BadBackup(
                 f"it was written by {relation} version of swarmlet "
                 f"(format {file_format}; this version reads format {BACKUP_FORMAT}): use the version that wrote it"
+            )
+        if unknown_names := sorted(fields.keys() - set(BackupHeader.__struct_fields__)):
+            raise BadBackup(
+                f"another version of swarmlet wrote it, since its header has {quote_for_message(unknown_names[0])}: "
+                "use the version that wrote it"
             )
         return BackupHeader(**fields)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:

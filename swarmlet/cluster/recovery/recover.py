@@ -44,11 +44,9 @@ from swarmlet.cluster.raft.storage.errors import REJOIN
 from swarmlet.cluster.raft.storage.identity import check_owner
 from swarmlet.cluster.raft.storage.log_database import LogDatabase, last_known_progress
 from swarmlet.cluster.recovery.backup_decryption import (
+    OpenedBackup,
     build_state_from_store,
-    load_backup,
     load_text_keys,
-    load_vault_from_header,
-    load_vault_from_key_file,
     reencrypt_state_keys,
 )
 from swarmlet.cluster.recovery.backup_file import BackupHeader
@@ -232,9 +230,8 @@ def discard_damaged_log(config: NodeLocation, confirmed: ConfirmCallback) -> Pat
 
 def restore_backup(
     config: NodeLocation,
-    file: Path,
+    backup: OpenedBackup,
     other_cluster: bool = False,
-    key_file: Path | None = None,
     without_secrets: bool = False,
     *,
     dry_run: bool = False,
@@ -246,18 +243,18 @@ def restore_backup(
     tasks immediately instead of waiting for the old hosts. `amend` returns further changes, given the saved state and
     the new node's id; if it raises, nothing is restored.
 
-    Raises `BadBackup`, `RecoveryRefused` or an error from opening the data directory.
+    Raises `RecoveryRefused` or an error from opening the data directory.
     """
-    head, store = load_backup(file)
+    head, saved_store, vault = backup
+    store = Store.restore(combine_chunks(saved_store.view().snapshot_chunks()))  # a copy to change
     if head.cluster != config.cluster and not other_cluster:
         raise RecoveryRefused(
             f"the backup is of cluster '{head.cluster}', the configuration is of '{config.cluster}': set `cluster` to "
             f"'{head.cluster}', or give --other-cluster to restore it under the configured name"
         )
 
-    # Find the keys for the backup's encrypted data. Without them, continue only if the operator accepts the loss.
+    # Without the keys for the backup's encrypted data, continue only if the operator accepts the loss.
     state = build_state_from_store(store, load_no_text_keys)
-    vault = load_vault_from_key_file(state, key_file) if key_file is not None else load_vault_from_header(head)
     has_secrets = state.tables[SECRETS].objects or state.tables[STACK_VARIABLES].objects
     # State keys encrypt the specs. If the cluster has backup recipients, the backup holds these keys only encrypted.
     has_encrypted_state_keys = state.tables[STATE_KEYS].objects and get_backup_recipients(state)
@@ -276,7 +273,7 @@ def restore_backup(
         state = build_state_from_store(store, partial(load_text_keys, head, vault))
 
     # Delete the objects that belong to the old cluster's nodes. Each change from here on takes the next log index.
-    index = head.index + 1
+    index = max(head.index, store.applied_index) + 1
     deletions: list[Delete] = []
     for kind in KINDS.values():
         if kind.is_node_bound:

@@ -24,7 +24,7 @@ from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.call import Call
 from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import NoDataKey, SecretUndecryptable, Vault
-from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
+from swarmlet.cluster.recovery.backup_decryption import build_state_from_store
 from swarmlet.features.backups.core.access import STATE_PATH
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.core.recovery import add_known_backups, build_backups_import, select_saved_records
@@ -49,6 +49,7 @@ from swarmlet.features.images.recording import record_images
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.volumes.protection.records import find_state_nodes, records_of
+from swarmlet.migrations.saved_states import load_saved_state
 from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import NodeId, StackName, service_id
@@ -342,7 +343,7 @@ async def _restore_images(
 
 def _load_saved_cluster(file: Path) -> tuple[SourceCluster, float]:
     """Read a cluster backup file, and return its state with its keys, and the time at which it was taken."""
-    header, store = load_backup(file)
-    vault = load_vault_from_header(header) or Vault()
+    header, store, vault = load_saved_state(file, is_for_stack=True).backup
+    vault = vault or Vault()
     saved = SourceCluster(build_state_from_store(store, partial(StateKeyring.load, vault)), vault)
     return saved, header.taken_at

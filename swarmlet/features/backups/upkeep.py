@@ -190,9 +190,11 @@ class RepositoryUpkeep:
     async def _forget(self, record: VolumeBackups, location: Location, backups: Sequence[Backup]) -> None:
         """Delete backups from one restic repository, and the incomplete snapshots left by interrupted runs."""
         set_tags = set()
+        snapshot_ids = set()
         volume_ids = set()
         for backup in backups:
             set_tags.add(f"set={backup.set_id}")
+            snapshot_ids.add(backup.copies[location.node])  # a migration may have recorded it in another set
             volume_ids.add(backup.volume_id)
 
         # Treat a missing repository as already deleted. If it was only unreachable, a later check finds these backups
@@ -203,7 +205,7 @@ class RepositoryUpkeep:
                 for snapshot in await restic.list_snapshots():
                     # A backup uses the volume's id as its restic host name.
                     is_incomplete = snapshot.host in volume_ids and COMPLETE not in snapshot.tags
-                    is_discarded = not set_tags.isdisjoint(snapshot.tags)
+                    is_discarded = snapshot.id in snapshot_ids or not set_tags.isdisjoint(snapshot.tags)
                     if is_incomplete or is_discarded:
                         forgotten_ids.add(snapshot.id)
                 await restic.prepare()

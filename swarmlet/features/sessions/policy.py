@@ -99,7 +99,7 @@ def _list_violations(
     the user wrote it, before it was pinned to a digest.
     """
     if any(key.startswith(POLICIES) for key in state.unreadable):
-        raise SessionFailed("a newer release wrote a security policy: upgrade this node, or use another one")
+        raise SessionFailed("this version cannot read a security policy: see 'swarmlet status'")
     spec = require_service(state, task.service).value.spec
     spec = spec.model_copy(update={"template": template, "written_image": written_image or spec.written_image})
     checker = PolicyChecker(state, AdmissionContext(unverified=unverified))

@@ -88,7 +88,7 @@ def quarantine_unreadable(inputs: ReconcileInput) -> ReconcileInput:
     unreadable_nodes: set[NodeId] = set()
     for key, unreadable in state.unreadable.items():
         if unreadable.service:
-            reasons[unreadable.service] = f"a newer version wrote it: {unreadable.problem}"
+            reasons[unreadable.service] = f"this version cannot read it: {unreadable.problem}"
         if key.startswith(NODES):
             unreadable_nodes.add(NodeId(key.removeprefix(NODES)))
     unreadable_nodes -= state.nodes.keys()  # these remain usable, either partly decoded or with their old value
@@ -97,7 +97,7 @@ def quarantine_unreadable(inputs: ReconcileInput) -> ReconcileInput:
         for stored in state.tasks.values():
             task = stored.value
             if task.node in unreadable_nodes:
-                reasons.setdefault(task.service, f"it has tasks on {task.node}, which a newer version wrote")
+                reasons.setdefault(task.service, f"it has tasks on {task.node}, whose record this version cannot read")
 
     # Remove the undecodable nodes from the gossip data too. Otherwise the pass would take them for new members and try
     # to create them.

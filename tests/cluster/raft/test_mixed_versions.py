@@ -35,7 +35,7 @@ async def test_a_write_preserves_unknown_fields_and_status_reports_them(tmp_path
         consensus = (await nodes.led()).consensus
         await consensus.submit(Transaction((), (Put(NODE.key, encode_as_newer_release(NODE, maintenance="soon")),)))
         assert consensus.replica.state.nodes[NODE.id].value == NODE
-        assert "nodes/x was written by a newer version" in consensus.replica.problems()[0]
+        assert "nodes/x is in a format that this version can't fully read" in consensus.replica.problems()[0]
 
         await consensus.submit(Transaction((), (put(NODE.key, NODE.model_copy(update={"cordoned": True})),)))
 

@@ -21,6 +21,7 @@ from swarmlet.cluster.raft.storage import DataDirectory, LogLineage, RaftStorage
 from swarmlet.cluster.raft.storage.log_archive import INTENT_FILE, finish_log_archiving
 from swarmlet.cluster.raft.storage.log_database import last_known_progress
 from swarmlet.cluster.raft.storage.progress import LogProgress, progress_file_path
+from swarmlet.cluster.recovery.backup_decryption import OpenedBackup, open_backup
 from swarmlet.cluster.recovery.backup_file import BackupHeader, encode_backup, save_backup
 from swarmlet.cluster.recovery.recover import (
     RecoveryRefused,
@@ -204,12 +205,12 @@ def test_interrupted_log_archiving_is_completed_on_the_next_start(config: Config
 # A backup
 
 
-def a_backup(path: Path, cluster: str = "swarmlet") -> Path:
+def a_backup(path: Path, cluster: str = "swarmlet") -> OpenedBackup:
     store = Store()
     store.apply(3, Transaction((), (Put("kv/kept", b"yes"), Put("nodes/old", b"x"), Put("tasks/old", b"x"))))
     head = BackupHeader(cluster, "node1", store.revision, index=9, term=2, taken_at=0.0, version="0")
     save_backup(path, encode_backup(head, store.view().snapshot_chunks()))
-    return path
+    return open_backup(path, None)
 
 
 def test_a_backup_becomes_the_state_of_a_new_log_without_the_old_nodes_and_tasks(

@@ -23,6 +23,7 @@ from swarmlet.cluster.recovery.recover import restore_backup
 from swarmlet.cluster.store import Store
 from swarmlet.features.secrets.calls import KeysRefused
 from swarmlet.features.secrets.template_delivery import DecryptedTemplateCache
+from swarmlet.migrations.saved_states import load_saved_state
 from swarmlet.model.encrypted_fields import FieldValue, SensitiveField, decrypt_texts, list_encrypted_texts
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.identity import NodeIdentity, NodeRole
@@ -225,7 +226,7 @@ async def test_restore_decrypts_data_from_before_and_after_a_voter_left(
         save_backup(backup, encode_backup(header, view.snapshot_chunks()))
     (file := tmp_path / "new.toml").write_text(f'name = "new"\naddress = "127.0.0.9:8421"\ndata_dir = "{tmp_path}/new"')
 
-    restore_backup(config := Config.load(file), backup, other_cluster=True, key_file=identity)
+    restore_backup(config := Config.load(file), load_saved_state(backup, identity).backup, other_cluster=True)
 
     with closing(LogDatabase.open(config.data_dir / "raft.db")) as database:
         store = Store.restore(database.load().snapshot.data)

@@ -15,6 +15,7 @@ from swarmlet.cluster.recovery.backup_decryption import build_state_from_store
 from swarmlet.cluster.recovery.recover import restore_backup
 from swarmlet.cluster.store import Store
 from swarmlet.features.secrets.template_delivery import DecryptedTemplateCache
+from swarmlet.migrations.saved_states import load_saved_state
 from swarmlet.model.alerts import SILENCES, AlertSilence
 from swarmlet.model.encrypted_fields import decrypt_driver_options
 from swarmlet.model.identity import NodeIdentity, NodeRole
@@ -121,7 +122,7 @@ async def test_a_restore_keeps_the_texts_of_objects_that_it_rewrites(voter: Vote
     def amend(state: ClusterState, _node: NodeId) -> Transaction:
         return state.tables[SILENCES].objects["a"].build_update(expires_at=1.0)
 
-    restore_backup(config, backup, other_cluster=True, key_file=identity, amend=amend)
+    restore_backup(config, load_saved_state(backup, identity).backup, other_cluster=True, amend=amend)
 
     with closing(LogDatabase.open(config.data_dir / "raft.db")) as database:
         store = Store.restore(database.load().snapshot.data)

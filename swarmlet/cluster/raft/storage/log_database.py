@@ -208,8 +208,14 @@ class LogDatabase:
         record, stored_checksum = row
         decoded = records.decode_verified(record, stored_checksum, decode)
         if decoded is None:
+            self._refuse_other_version(description, record, stored_checksum)
             raise DamagedLog(self._path, description, "is damaged")
         return decoded
+
+    def _refuse_other_version(self, description: str, record: object, stored_checksum: object) -> None:
+        """Raise `LogUnusable` if an undecodable record is intact. It must be neither called damaged nor truncated."""
+        if records.is_intact(record, stored_checksum):
+            raise LogUnusable(f"{self._path}: another version of swarmlet wrote {description}: run that version")
 
     def _read_snapshot(self) -> Snapshot | None:
         """Read and verify the stored snapshot, or return None if there is none. Raises `DamagedLog`."""
@@ -294,6 +300,8 @@ class LogDatabase:
         query = "SELECT position, record, checksum FROM log WHERE position BETWEEN ? AND ? ORDER BY position"
         for position, record, stored_checksum in self._connection.execute(query, (first, last)):
             entry = records.decode_verified(record, stored_checksum, records.decode_entry)
+            if entry is None:
+                self._refuse_other_version(f"log entry {position}", record, stored_checksum)
             yield position, entry if entry is not None and entry.index == position else None
 
     def check_free_space(self, size_bytes: int) -> None:

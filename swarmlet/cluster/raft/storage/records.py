@@ -66,6 +66,11 @@ def decode_verified(record: object, stored_checksum: object, decode: Decode[T]) 
         return None
 
 
+def is_intact(record: object, stored_checksum: object) -> bool:
+    """Return whether a record is as it was written. If it cannot be decoded even so, another version wrote it."""
+    return isinstance(record, bytes) and bool(record) and checksum(record) == stored_checksum
+
+
 decode_entry = Decoder(Entry).decode
 decode_hard_state = Decoder(HardState).decode
 decode_snapshot_header = Decoder(tuple[int, int, Membership, int]).decode

@@ -13,7 +13,7 @@ from swarmlet._util import strict_paths
 from swarmlet.cli.output import print_warnings
 from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
+from swarmlet.cluster.recovery.backup_decryption import build_state_from_store
 from swarmlet.cluster.recovery.backup_file import BackupHeader, read_backup
 from swarmlet.cluster.recovery.recover import RecoveryRefused, restore_backup
 from swarmlet.features.backups.core.access import STATE_PATH, volume_path
@@ -37,6 +37,7 @@ from swarmlet.features.backups.restic import Restic, locate, open_restic
 from swarmlet.features.images.backup import FileRestorer, build_cluster_restore, select_files
 from swarmlet.features.images.store import BlobStore
 from swarmlet.features.volumes.protection.records import records_of, repositories_of
+from swarmlet.migrations.saved_states import load_saved_state
 from swarmlet.model.backups import NODES_URL, REPOSITORIES_DIR, RepositoryAccess, VolumeBackups
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NO_NODE, NodeId
@@ -95,7 +96,8 @@ def restore_from_file(
         notifications = build_notification_history(state, header.taken_at, time.time())
         return merge_all([build_restored_state(state), notifications, images])
 
-    return restore_backup(config, file, other_cluster, identity, without_secrets, dry_run=dry_run, amend=restore_images)
+    backup = load_saved_state(file, identity).backup
+    return restore_backup(config, backup, other_cluster, without_secrets, dry_run=dry_run, amend=restore_images)
 
 
 def restore_from_repository(
@@ -134,9 +136,10 @@ def restore_from_repository(
             file = await cleanup.enter_async_context(fetch_state(restic, snapshot))
 
             # Decrypt the state, and find the name under which it knows this repository.
-            header, store = load_backup(file)
-            vault = load_vault_from_header(header) or Vault()
-            state = build_state_from_store(store, partial(StateKeyring.load, vault))
+            backup = load_saved_state(file).backup
+            header = backup.header
+            vault = backup.vault or Vault()
+            state = build_state_from_store(backup.store, partial(StateKeyring.load, vault))
             repository_name = find_repository_by_password(state, vault, access, directory.name).name
             if is_copied_from_node and repository_name != directory.name:
                 raise RecoveryRefused(f"the repository's name is {repository_name}: rename {directory} accordingly")
@@ -178,12 +181,12 @@ def restore_from_repository(
 
             # Do a dry run first, so that a restore that would be refused downloads no images.
             amend_without_images = partial(build_state_changes, ())
-            restore_backup(config, file, other_cluster, dry_run=True, amend=amend_without_images)
+            restore_backup(config, backup, other_cluster, dry_run=True, amend=amend_without_images)
             if not dry_run:
                 with closing(BlobStore(config.images.dir)) as blobs:
                     await fetch_images(restic, snapshot, FileRestorer(blobs).write)
                     restore_backup(
-                        config, file, other_cluster, amend=partial(build_state_changes, await blobs.list_blobs())
+                        config, backup, other_cluster, amend=partial(build_state_changes, await blobs.list_blobs())
                     )
             # Plan once more to report the chosen backups. The node's id does not affect that choice.
             return header, plan_cluster_restore(state, records, COPIED_DISK)

@@ -78,8 +78,11 @@ def _collect_copies(
 
 def _find_unrecorded(record: VolumeBackups, listed: Iterable[Backup]) -> dict[str, Backup]:
     """Return the listed backups of a volume that its record does not know, keyed by the id of their backup set."""
-    known_sets = {backup.set_id for backup in (*record.backups, *record.discarded)}
-    return {backup.set_id: backup for backup in listed if backup.set_id not in known_sets}
+    known_backups = (*record.backups, *record.discarded)
+    known_sets = {backup.set_id for backup in known_backups}
+    known_ids = {backup.id for backup in known_backups}  # a migration may have recorded a backup in another set
+    unrecorded = [backup for backup in listed if backup.set_id not in known_sets and backup.id not in known_ids]
+    return {backup.set_id: backup for backup in unrecorded}
 
 
 def _list_unchecked_copies(record: VolumeBackups, backup: Backup, listings: Container[Location]) -> dict[NodeId, str]:

@@ -113,7 +113,7 @@ def _select_backups(
 ) -> dict[str, Backup]:
     """Return by volume name the backups to restore: for each stack, those of its newest complete set.
 
-    A volume that no service mounts belongs with no other, so it gets its own latest backup.
+    A volume that no service mounts, or that was not backed up with that set, gets its own latest backup.
     """
     set_by_volume: dict[str, BackupSet | None] = {}
     for stack in {volume.stack for volume in volumes}:
@@ -127,11 +127,9 @@ def _select_backups(
         record = records_by_name.get(volume.name)
         if record is None or record.stack != volume.stack:
             continue
-        if volume.name in set_by_volume:
-            backup_set = set_by_volume[volume.name]
-            backup = backup_set.backups.get(volume.name) if backup_set else None
-        else:
-            backup = find_latest(records, record, volume.id)
+        backup_set = set_by_volume.get(volume.name)
+        backup_in_set = backup_set.backups.get(volume.name) if backup_set else None
+        backup = backup_in_set or find_latest(records, record, volume.id)
         if backup and record.owner_of(backup) == volume.id:
             backups[volume.name] = backup
     return backups

@@ -76,7 +76,7 @@ class Autoscaler:
             return AutoscalerResult()
         if state.unreadable:
             # An unreadable object might be a machine, a volume or a task, so no decision would be safe.
-            message = "paused: a newer version wrote objects that this leader cannot read"
+            message = "paused: the cluster has objects that this leader's version cannot read"
             return AutoscalerResult(decisions=tuple(Decision(name, message) for name in self._provider_logs))
 
         pools = [PoolView.from_state(state, name, log) for name, log in self._provider_logs.items()]

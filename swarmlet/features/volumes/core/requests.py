@@ -426,7 +426,7 @@ def build_delete(inputs: ReconcileInput, name: str, *, is_prune: bool = False, f
     if is_prune and not is_prunable(volume, is_used=bool(users.tasks)):
         raise _refusal(name, "it is no longer unused, so it was not pruned")
     if any(key.startswith((SERVICES, TASKS)) for key in state.unreadable):
-        raise _refusal(name, "a service or task of a newer release may use it: upgrade this node, or use another one")
+        raise _refusal(name, "a service or task that this version cannot read may use it: see 'swarmlet status'")
 
     operation = new_operation(state, OperationKind.DELETE, [volume], inputs.now)
     members_with_copies = state.nodes.keys() & {volume.node, *volume.replica_nodes}

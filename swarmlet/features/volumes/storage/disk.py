@@ -280,8 +280,10 @@ class Disk:
         except FileNotFoundError:
             if not _list_names(path.parent, TREE_PATTERN):
                 return Marker(id=volume)
-        except ValidationError:
-            pass
+        except ValidationError as error:
+            # Only a well-formed object has an error in a field, and a failing disk does not produce one.
+            if error.errors()[0]["loc"]:
+                raise CopyMissing(f"{path} is in another version's format: run the version that wrote it") from None
         # The marker is invalid, belongs to another volume, or is missing although there are trees.
         raise CopyMissing(f"{path} is missing or damaged: move its directory away, then import or restore the volume")
 

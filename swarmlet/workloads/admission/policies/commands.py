@@ -98,7 +98,7 @@ def _update_policy(state: ClusterState, scope: str, action: str, /, **changes: F
     old_policy = stored_policy(state, scope)
     new_policy = old_policy.model_copy(update=changes)
     if old_policy.key in state.unreadable:
-        raise _invalid(scope, "a newer release wrote this policy: upgrade this node, or use another node")
+        raise _invalid(scope, "this version cannot read this policy: see 'swarmlet status'")
     entry_lists = (new_policy.signers, new_policy.exceptions, new_policy.host_paths, new_policy.registries or ())
     if any(len(entries) > ENTRIES_MAX for entries in entry_lists):
         raise _invalid(scope, f"a policy has at most {ENTRIES_MAX} entries of a kind, remove some")

@@ -219,7 +219,7 @@ def check_security_policies(review: AdmissionReview) -> Iterator[AdmissionRefusa
     # A policy that this release cannot fully decode may contain rules that it would fail to enforce.
     unreadable_keys = policy_store_keys(review) & review.state.unreadable.keys()
     for key in sorted(unreadable_keys):
-        message = f"a newer release wrote {key}: upgrade this node, or use another node"
+        message = f"this version cannot read {key}: see 'swarmlet status'"
         yield AdmissionRefusal("needs-upgrade", key, message, RefusalKind.CONFLICT)
 
     checker = PolicyChecker(review.state, review.context)

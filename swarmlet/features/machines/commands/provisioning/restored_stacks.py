@@ -118,7 +118,7 @@ def describe_stacks(stacks: Sequence[StackView], parts: Sequence[Part]) -> list[
             continue
         stopped_names = [service.name for service in stack.services if service.is_stopped]
         if stack.parent:
-            status = f"is a clone, and was not waited for. See 'swarmlet status {stack.name}'."
+            status = f"is a clone, and was not waited for. See 'swarmlet ps {stack.name}'."
         elif stopped_names and len(stopped_names) == len(stack.services):
             status = f"is stopped, as it was when it was saved. 'swarmlet start {stack.name}' starts it."
         elif stopped_names:
@@ -185,7 +185,7 @@ def _judge_service(service: ServiceView) -> Part:
     status = f"is {service.status}" if service.ready else "does not serve yet"
     if cause:
         status += f": {cause}"
-    next_step = add_machine if unplaceable_count else f"See 'swarmlet status {service.id}'."
+    next_step = add_machine if unplaceable_count else f"See 'swarmlet ps {service.stack}'."
     if service.quiet_s is None and service.state is not ServiceState.FAILING and not cause:
         return build(Stage.WORKING, status)
     milestone = service.ready, frozenset(service.steps)

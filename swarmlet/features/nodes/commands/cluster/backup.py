@@ -63,21 +63,25 @@ def save(
 def verify(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")], identity: IdentityOption = None
 ) -> None:
-    """Verify a backup file offline.
+    """Verify offline that a backup file is intact, and that this version can restore it.
 
     With --identity, also checks that all encrypted values can be decrypted. None is shown.
     """
     from swarmlet.cluster.recovery.backup_decryption import verify_backup
     from swarmlet.features.images.backup import FileStreamParser
+    from swarmlet.migrations.saved_states import load_saved_state
 
     images = FileStreamParser()
-    summary = verify_backup(file, identity, images.feed)
+    saved = load_saved_state(file, identity, images.feed)
+    summary = verify_backup(saved.backup, identity)
     _warn_of_missing_files(images.missing)
     if is_machine_readable():
-        print_record({**summary._asdict(), "head": summary.head.public_fields(), "opened": identity is not None})
+        fields = {"head": summary.head.public_fields(), "opened": identity is not None, "format_version": saved.version}
+        print_record({**summary._asdict(), **fields})
         return
     stacks = format_count(summary.stacks, "stack")
     print(f"{file}: intact: cluster {summary.head.cluster}, store revision {summary.head.revision}, {stacks}")
+    print(f"format version: {saved.version}, which this swarmlet can restore")
     counts = (
         f"{format_count(summary.values, 'value')} of secrets and configs, "
         f"{format_count(summary.private_keys, 'private key')}"
