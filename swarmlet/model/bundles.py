@@ -235,6 +235,8 @@ class Bundle(FrozenModel):
 
     fingerprint: Key | None = Field(default=None, repr=False)
     """Equal for equal contents. None if there is nothing to send."""
+    first_fingerprint: Key | None = Field(default=None, repr=False)
+    """The fingerprint of the same content if format version 1 has stored it (`migrations.v1.bundle_fingerprints`)."""
     file_count: int = Field(default=0, ge=0)
     """The number of files, without placeholders such as `.gitkeep`."""
     size_bytes: int = Field(default=0, ge=0)
@@ -246,6 +248,10 @@ class Bundle(FrozenModel):
     outline: Outline | None = None
     """Set for the content of a volume."""
     problem: str = Field(default="", max_length=5_000)
+
+    def is_stored_as(self, fingerprint: str) -> bool:
+        """Return whether the stored version with a fingerprint has this content."""
+        return fingerprint in (self.fingerprint, self.first_fingerprint)
 
     def strip_for_storage(self) -> Self:
         """Return the description without the parts that belong to one request."""

@@ -43,8 +43,10 @@ def _convert_run(objects: PlainObjects, run: Plain) -> Plain:
         commit["reported"] = CommitState.DEPLOYED
     elif "reported" in run:
         commit["reported"] = COMMIT_STATES[run["reported"]]
-    if state in ("failed", "waiting") and not commit["deployment"]:
+    if state == "failed" and not commit["deployment"]:
         commit["failure"] = run.get("summary") or "it was not deployed"
+    if state == "waiting" and not commit["deployment"]:
+        commit["failure"] = f"it awaited an approval at the upgrade: run 'swarmlet git resume {run['source']}' to retry"
 
     attempt = select_fields(run, "stack", "source", "pull_request", "ref", "started_at", "retry_at")
     if state == "running" and not commit["deployment"]:

@@ -22,32 +22,40 @@ class DeclaredServices:
         self._objects = objects
         self._keys = keys
         self._trees: dict[tuple[str, int], Node | None] = {}
-        self._on_failure: dict[str, bool] = {}
+        self._nodes: dict[str, list[Node]] = {}
 
     def restarts_on_failure(self, service: str) -> bool:
-        """Return whether a service's files have `restart: on-failure`, rather than no restart policy.
-
-        The newest files that have one of the two decide. A clone without files has those of its parent.
-        """
-        if service not in self._on_failure:
-            self._on_failure[service] = False  # ends a cycle of clones
-            self._on_failure[service] = self._find_on_failure(service)
-        return self._on_failure[service]
-
-    def _find_on_failure(self, service: str) -> bool:
-        stack, _, name = service.partition(".")
-        for revision in reversed(self._objects.list_stack_revisions(stack)):
-            node = _follow_keys(self._load_tree(revision), "services", name)
-            if node is None:
-                continue
+        """Return whether the newest files with either have `restart: on-failure`, rather than no restart policy."""
+        for node in self._list_nodes(service):
             policy = _follow_keys(node, "deploy", "restart_policy")
-            condition = _follow_keys(policy, "condition") or _follow_keys(node, "restart")
-            if not isinstance(condition, Scalar):
+            condition = _read_text(policy, "condition") or _read_text(node, "restart")
+            if policy is None and not condition:
                 return False
-            if condition.text.startswith("on-failure"):
+            if condition.startswith("on-failure"):
                 return True
-        clone = self._objects[CLONES].get(stack)
-        return clone is not None and self.restarts_on_failure(f"{clone['parent']}.{name}")
+        return False
+
+    def pulls_periodically(self, service: str) -> bool:
+        """Return whether the newest files with either have a `pull_policy` such as `daily`, rather than `always`."""
+        for node in self._list_nodes(service):
+            policy = _read_text(node, "pull_policy")
+            if policy == "always":
+                return False
+            if policy in ("daily", "weekly", "refresh") or policy.startswith("every_"):
+                return True
+        return False
+
+    def _list_nodes(self, service: str) -> list[Node]:
+        """Return a service's definition in each known source, newest first. A clone's go on with its parent's."""
+        if service not in self._nodes:
+            nodes = self._nodes[service] = []
+            stack, _, name = service.partition(".")
+            for revision in reversed(self._objects.list_stack_revisions(stack)):
+                if node := _follow_keys(self._load_tree(revision), "services", name):
+                    nodes.append(node)
+            if clone := self._objects[CLONES].get(stack):
+                nodes += self._list_nodes(f"{clone['parent']}.{name}")
+        return self._nodes[service]
 
     def _load_tree(self, revision: Plain) -> Node | None:
         """Return a revision's files after merging and interpolation, even if they have keys that are gone."""
@@ -91,3 +99,8 @@ def _follow_keys(node: Node | None, *names: str) -> Node | None:
     for name in names:
         node = get_mapping_value(node, name)
     return node
+
+
+def _read_text(node: Node | None, name: str) -> str:
+    value = get_mapping_value(node, name)
+    return value.text if isinstance(value, Scalar) else ""

@@ -145,6 +145,9 @@ def _convert_template(
     is_from_cluster = is_pushed(plain["image"]) and "@" in plain["image"] and not plain.get("signed_by")
     if plain.get("pull_policy") == "never" and is_from_cluster:
         del plain["pull_policy"]
+    # A periodic policy was `always`, and now concerns only deploys.
+    if plain.get("pull_policy") == "always" and declared.pulls_periodically(service):
+        del plain["pull_policy"]
     for mount in plain.get("mounts", ()):
         encrypt_driver_options(mount, keys)
     return convert_sensitive_texts(TaskTemplate.model_validate(plain), partial(keys.encrypt_text, stack_of(service)))

@@ -115,6 +115,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "DeployRequest.repository": VersionedFeature(2, "a project's repository", instead=DowngradeAction.DEFAULT),
     "ProjectInputs.indirect_variables": VersionedFeature(2, "indirect variables", instead=DowngradeAction.DEFAULT),
     "ProjectInputs.repository": VersionedFeature(2, "a project's repository", instead=DowngradeAction.DEFAULT),
+    "Bundle.first_fingerprint": VersionedFeature(3, "converted directories", instead=DowngradeAction.DEFAULT),
     "Volume.restored_divergences": VersionedFeature(3, "diverged data", instead=DowngradeAction.DEFAULT),
     "RestorePointKind.diverged": VersionedFeature(3, "diverged data", instead="replaced"),
     "BackupPolicy.has_test_interval": VersionedFeature(3, "hourly backups", instead=DowngradeAction.DEFAULT),

@@ -21,6 +21,7 @@ from swarmlet._util.no_follow import open_regular_file
 from swarmlet.errors import ActionFailed
 from swarmlet.features.projects.commands.origins import identify_directory, is_blob, list_blob_ids, list_tracked_paths
 from swarmlet.features.volumes.storage.helper.merge import TEMPORARY_NAME, UNFINISHED_FILL_NAME
+from swarmlet.migrations.v1.bundle_fingerprints import compute_first_fingerprint
 from swarmlet.model import bundles
 from swarmlet.model.bundles import Bundle, BundleOrigin, BundleRequest, Entry, Listing, OriginKind, Outline, PathKind
 from swarmlet.model.database_files import DATABASE_MARKER, SQLITE_MAGIC
@@ -341,6 +342,7 @@ def _summarize(listing: Listing, outline: Outline | None) -> Bundle:
     files = [entry for entry in listing.entries if entry.signature != bundles.DIRECTORY]
     return Bundle(
         fingerprint=hashlib.sha256(msgspec.msgpack.encode(compared)).hexdigest(),
+        first_fingerprint=compute_first_fingerprint(listing.entries),
         file_count=sum(Path(entry.path).name not in PLACEHOLDERS for entry in files),
         size_bytes=sum(entry.size_bytes for entry in files),
         disk_bytes=sum(entry.disk_bytes for entry in listing.entries),

@@ -87,4 +87,4 @@ def _is_as_sent(state: ClusterState, vault: Vault, name: str, bundle: Bundle) ->
     seed = find_desired_seed(state, name)
     if seed is None or vault.is_data_key_missing(state, seed.value_key):
         return False
-    return read_fingerprint(vault.load_envelope(state, seed)) == bundle.fingerprint
+    return bundle.is_stored_as(read_fingerprint(vault.load_envelope(state, seed)))

@@ -202,7 +202,7 @@ class BundleWrites:
         if path.request.is_seed:
             # A volume has one version for all services. Any other is a new release, even for a service that had it.
             reusable_ids = [id_ for id_ in versions if previous and id_ == previous.id]
-        matching_id = next((id_ for id_ in reusable_ids if read_fingerprint(versions[id_]) == bundle.fingerprint), "")
+        matching_id = next((id_ for id_ in reusable_ids if bundle.is_stored_as(read_fingerprint(versions[id_]))), "")
         # The fingerprint does not cover databases, so a stored version may have an older one.
         if matching_id and not needs_database:
             stored_bundle = read_index(versions[matching_id]).reference

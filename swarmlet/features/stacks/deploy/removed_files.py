@@ -125,7 +125,7 @@ def read_fingerprint(envelope: SecretEnvelope) -> str:
 
 
 def _matches(envelope: SecretEnvelope, path: "RelativePath") -> bool:
-    return read_fingerprint(envelope) == path.bundle.fingerprint
+    return path.bundle.is_stored_as(read_fingerprint(envelope))
 
 
 def _list_usable_versions(state: ClusterState, vault: Vault, name: str) -> list[SecretValue]:
