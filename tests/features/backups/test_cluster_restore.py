@@ -129,3 +129,17 @@ def test_a_stacks_open_alert_returns_as_delivered() -> None:
     assert restored.commit(build_notification_history(saved.state, 0, 1))
 
     assert [stored.value for stored in restored.state.tables[INCIDENTS].objects.values()] == [held]
+
+
+def test_a_volume_outside_the_newest_set_gets_its_own_backup() -> None:
+    sim = cluster_with(BackupPolicy(test="none"))
+    add_volume(sim, UPLOADS, B)
+    records = [
+        record(sim).model_copy(update={"backups": (a_backup(sim.volume().id, 2),)}),
+        record(sim).model_copy(update={"name": UPLOADS, "backups": (a_backup(UPLOADS, 1),)}),
+    ]
+    sim.commit(build_write(records[1], records_of(sim.state).get(UPLOADS)))
+
+    backups = plan_cluster_restore(sim.state, records, C).backups
+
+    assert [backup and backup.set_id for backup in backups.values()] == ["set2", "set1"]

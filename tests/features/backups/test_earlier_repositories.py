@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from lab.outbound import LOOPBACK_RULES
+from swarmlet.features.backups.core.listings import Location, merge_listings
 from swarmlet.features.backups.dumps import Write
 from swarmlet.features.backups.node_repository import choose_directory
 from swarmlet.features.backups.repositories import accept_earlier_password, list_backups
@@ -49,3 +50,12 @@ async def test_its_backups_are_listed_and_deleted(tmp_path: Path) -> None:
 def test_its_directory_on_a_node_is_still_found_once_the_passwords_id_is_known(tmp_path: Path) -> None:
     assert choose_directory(tmp_path, "", "write") == tmp_path
     assert choose_directory(tmp_path, "0123456789ab", "read") == tmp_path
+
+
+def test_a_backup_that_the_migration_has_put_in_another_set_is_not_recorded_twice() -> None:
+    listed = a_backup("v", 1)
+    record = RECORD.model_copy(update={"backups": (listed.model_copy(update={"set_id": "joined"}),)})
+
+    (merged,) = merge_listings([record], {Location(record.name, "default", NO_NODE): [listed]})
+
+    assert [backup.set_id for backup in merged.backups] == ["joined"]

@@ -10,6 +10,7 @@ from swarmlet.cluster.raft.core.events import Persist
 from swarmlet.cluster.raft.storage import DamagedLog, RaftStorage
 from swarmlet.cluster.raft.storage.errors import LogUnusable
 from swarmlet.cluster.raft.storage.progress import progress_file_path
+from swarmlet.cluster.raft.storage.records import checksum
 from swarmlet.model.releases.versions import LOG_FORMAT
 from tests.cluster.raft.storage.storage_builders import (
     a_persist,
@@ -40,6 +41,15 @@ def test_a_corrupt_tail_is_truncated_and_the_log_stays_writable(path: Path) -> N
 
     write_storage(path, a_persist(1, entries(8, 8)))
     assert load_storage(path).entries == entries(4, 8)
+
+
+def test_an_intact_entry_of_another_version_is_neither_truncated_nor_called_damaged(path: Path) -> None:
+    record = b"\xa5other"
+    damage(path, f"UPDATE log SET record = x'{record.hex()}', checksum = {checksum(record)} WHERE position = 9")
+
+    for _ in range(2):
+        with pytest.raises(LogUnusable, match="another version of swarmlet wrote log entry 9"):
+            load_storage(path)
 
 
 def test_a_checksum_mismatch_counts_as_corruption(path: Path) -> None:

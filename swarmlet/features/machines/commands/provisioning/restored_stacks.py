@@ -185,7 +185,7 @@ def _judge_service(service: ServiceView) -> Part:
     status = f"is {service.status}" if service.ready else "does not serve yet"
     if cause:
         status += f": {cause}"
-    next_step = add_machine if unplaceable_count else f"See 'swarmlet ps {service.stack}'."
+    next_step = add_machine if unplaceable_count else f"See 'swarmlet diagnose {service.id}'."
     if service.quiet_s is None and service.state is not ServiceState.FAILING and not cause:
         return build(Stage.WORKING, status)
     milestone = service.ready, frozenset(service.steps)

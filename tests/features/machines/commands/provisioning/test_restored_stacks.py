@@ -54,7 +54,7 @@ def test_a_stack_that_needs_nothing_more_ends_the_wait(stack: StackView, report:
 @pytest.mark.parametrize(
     ("stack", "text"),
     [
-        (a_stack(verdict="exits with status 1", **DOWN), "exits with status 1. See 'swarmlet ps shop'"),
+        (a_stack(verdict="exits with status 1", **DOWN), "exits with status 1. See 'swarmlet diagnose shop.web'"),
         (a_stack(unplaceable=NO_NODE_FITS, **DOWN), "swarmlet machine add"),
         (a_stack(state=ServiceState.FAILING, status="crash loop", crash_looping=1), "is crash loop"),
     ],

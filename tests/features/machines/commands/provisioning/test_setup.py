@@ -29,7 +29,8 @@ def test_bad_option_is_refused_before_any_login(arguments: str, problem: str) ->
 
 
 def test_restore_creates_a_missing_configuration_only_if_it_succeeds(tmp_path: Path) -> None:
-    file, backup = tmp_path / "node.toml", a_backup(tmp_path / "backup", cluster="other")
+    file, backup = tmp_path / "node.toml", tmp_path / "backup"
+    a_backup(backup, cluster="other")
     settings = ("name=new", "address=127.0.0.9", f"data_dir={tmp_path}/data", "runtime.workers=9")
 
     def restore(*options: str) -> tuple[int, bool]:
