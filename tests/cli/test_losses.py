@@ -520,7 +520,7 @@ async def test_a_variable_of_unknown_origin_is_kept_if_it_can_have_been_generate
     await cluster.send("PATCH stacks/old/env", {"values": values})
     assert not (await run("env set --stack old A=2 --dry-run")).has_failed
     stored = cluster.state.tables[STACK_VARIABLES].objects["old"].value
-    await cluster.store(stored.model_copy(update={"supplied": ()}))  # as 0.1.0 has stored it
+    await cluster.store(stored.model_copy(update={"supplied": ()}))  # as version 2 has stored it
 
     assert (await run("env set --stack old A=2")).has_failed == is_only_copy
 

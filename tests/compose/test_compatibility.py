@@ -32,7 +32,7 @@ PLAIN = b"\x81\xa5image\xa7busybox"
 def test_revisions_are_stable_across_releases() -> None:
     services = parse(STACK).spec.services
 
-    # These are the revisions of 0.1.0. An upgrade must not change them, since that would replace tasks.
+    # These are the revisions of version 2. An upgrade must not change them, since that would replace tasks.
     assert services["web"].template.revision() == "25404feed950"
     assert services["unchecked"].template.revision() == "3d48f70da9fe"
 

@@ -64,7 +64,7 @@ class BackupHeader(Struct, frozen=True):
     version: str
     """Version of the agent that produced the backup."""
     state_keys: dict[str, str] = {}
-    """Plaintext state keys in hex, by ID. Only 0.1.0 wrote them, into a backup without a recipient."""
+    """Plaintext state keys in hex, by ID. Only versions 1 and 2 wrote them, into a backup without a recipient."""
     data_keys: dict[str, str] = {}
     """Plaintext data keys in hex, by ID. Only a backup that restic encrypts as a whole has them."""
 

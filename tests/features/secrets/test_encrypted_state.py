@@ -217,7 +217,7 @@ async def test_restore_decrypts_data_from_before_and_after_a_voter_left(
     if has_recipient:
         (identity := tmp_path / "key").write_text(await add_backup_recipient(voter.api))
         backup.write_bytes(await (await voter.api.get("/v1/backup")).read())
-    else:  # as 0.1.0 has saved it
+    else:  # as version 2 has saved it
         view, keys = voter.consensus.store.view(), decrypt_state_keys(voter.state, voter.vault)
         index = voter.consensus.applied_index
         header = BackupHeader(

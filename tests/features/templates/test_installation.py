@@ -296,7 +296,7 @@ async def test_status_names_a_published_password_until_it_is_changed(cluster: Cl
     await cluster.install(a_coolify_template(), 200)
     assert await list_problems() == []
 
-    # This is how version 0.1.0 installed a template.
+    # This is how version 2 installed a template.
     await cluster.call(
         "PATCH /v1/stacks/old/env", {"values": {"TEMPLATE_ORIGIN": "coolify/old", "NEW": "s3cretOfMine"}}
     )
