@@ -3,15 +3,14 @@
 A deploy that waits for its snapshot takes it anew. A rollback that is still restoring data fails, and changes nothing.
 """
 
+from swarmlet.migrations.v1.markers import convert_snapshot_name
 from swarmlet.migrations.v1.state_keys import ConversionKeys
 from swarmlet.migrations.v1.state_objects import STACK_REVISIONS, Plain, PlainObjects, blame, select_fields
 from swarmlet.migrations.v1.state_sources import reencrypt_source
 from swarmlet.model.deployments import DEPLOYMENTS, DeploymentStatus, Origin
 from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
 from swarmlet.model.objects import SERVICES, STACKS
-from swarmlet.model.volumes import DEPLOY_SNAPSHOT_PREFIX
 
-OLD_SNAPSHOT_PREFIX = "before-revision-"
 INTERRUPTED_RESTORE = "the data was not restored, so nothing has changed: an upgrade has interrupted it"
 KEPT_FIELDS = (
     "stack", "number", "created_at", "author", "commit", "is_edit", "reason", "applied_at", "services", "changed",
@@ -48,13 +47,6 @@ def convert_history(objects: PlainObjects, keys: ConversionKeys) -> None:
     objects[STACK_REVISIONS].clear()
 
 
-def rename_snapshot(name: str) -> str:
-    """Return the present name of a volume's snapshot."""
-    if name.startswith(OLD_SNAPSHOT_PREFIX):
-        return DEPLOY_SNAPSHOT_PREFIX + name.removeprefix(OLD_SNAPSHOT_PREFIX)
-    return name
-
-
 def _was_activated(revision: Plain, current_number: int | None) -> bool:
     """Return whether the stack has had a revision's services. A restore gets them with the data that it replaces."""
     has_restored = revision.get("applied_at") or revision.get("snapshots") or revision["number"] == current_number
@@ -71,7 +63,9 @@ def _convert_revision(revision: Plain, position: int, successor: Plain | None, k
         restored_at = revision.get("applied_at", 0.0) if is_restore else 0.0
         deployment["activated_at"] = restored_at or revision["created_at"]
     snapshots = revision.get("snapshots", {})
-    deployment["snapshots"] = {name: {**ref, "name": rename_snapshot(ref["name"])} for name, ref in snapshots.items()}
+    deployment["snapshots"] = {
+        name: {**ref, "name": convert_snapshot_name(ref["name"])} for name, ref in snapshots.items()
+    }
 
     status = _convert_status(revision)
     if revision.get("pending") == "restore":

@@ -7,7 +7,7 @@ import hashlib
 from collections import defaultdict
 from functools import partial
 
-from swarmlet.migrations.v1.state_history import rename_snapshot
+from swarmlet.migrations.v1.markers import convert_snapshot_name
 from swarmlet.migrations.v1.state_keys import ConversionKeys
 from swarmlet.migrations.v1.state_objects import Plain, PlainObjects, blame, drop_fields, select_fields
 from swarmlet.migrations.v1.state_specs import encrypt_driver_options
@@ -72,8 +72,8 @@ def _convert_volume(volume: Plain, keys: ConversionKeys) -> None:
 def _convert_operation(objects: PlainObjects, operation: Plain) -> None:
     source = operation.get("restore_from", {})
     if source.get("kind") == "snapshot":
-        source["names"] = {volume: rename_snapshot(name) for volume, name in source.get("names", {}).items()}
-    operation["snapshot"] = rename_snapshot(operation.get("snapshot", ""))
+        source["names"] = {volume: convert_snapshot_name(name) for volume, name in source.get("names", {}).items()}
+    operation["snapshot"] = convert_snapshot_name(operation.get("snapshot", ""))
 
     is_repeated = operation["snapshot"].startswith((DEPLOY_SNAPSHOT_PREFIX, BACKUP_SNAPSHOT_PREFIX))
     if is_repeated and is_unfinished(operation):

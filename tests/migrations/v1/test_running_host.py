@@ -63,8 +63,8 @@ def test_ports_and_names_keep_working_and_the_links_are_removed(tmp_path: Path) 
 
         with lab.under_load(50) as load:
             for _ in range(2):
-                run(*host.enter_mounts(), sys.executable, "-c", FINISH, host.address, str(agent.data_directory))
-                assert run(*host.podman(), "exec", client, "wget", "-qO-", "-T5", "web:8080").strip() == "hello"
+                run(*host.enter(), sys.executable, "-c", FINISH, host.address, str(agent.data_directory))
+                assert run(*host.podman(), "exec", client, "wget", "-qO-", "http://web:8080").strip() == "hello"
 
         assert (load["failed"], load["failures"]) == (0, [])
         assert load["rate"] > 0
