@@ -64,7 +64,7 @@ def rotate(
 def recover(config: ConfigOption, settings: SettingsOption = None) -> None:
     """Recover a cluster whose certificates expired while it was off.
 
-    Run it on one voter, with its agent stopped.
+    Run it on one voter, with its agent stopped. It also rebuilds that voter's trust.json.
     """
     from swarmlet.cluster.recovery.recover import recover_certificates
     from swarmlet.node.config import Config
