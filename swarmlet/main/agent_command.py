@@ -36,9 +36,9 @@ def agent(
 
     hide_rich()
     from swarmlet.main.agent_process import run_agent
-    from swarmlet.node.config import Config
+    from swarmlet.migrations.directory import load_config
 
-    raise typer.Exit(run_agent(Config.load(config, settings or [])))
+    raise typer.Exit(run_agent(load_config(config, settings or [])))
 
 
 @app.command()
@@ -47,11 +47,12 @@ def start() -> None:
     require_agent_platform()
     from swarmlet.errors import ActionFailed
     from swarmlet.features.machines.commands.installation import finish_installation
-    from swarmlet.node.config import Config, check_host, is_agent_running
+    from swarmlet.migrations.directory import load_config
+    from swarmlet.node.config import check_host, is_agent_running
     from swarmlet.node.config.live import load_applied_config
     from swarmlet.node.config.planned import default_config_path
 
-    config = Config.load(default_config_path())
+    config = load_config(default_config_path())
     if is_agent_running(config):
         raise ActionFailed("AgentRuns", "this host's agent is already running: see 'swarmlet status'")
     check_host(config)
@@ -64,9 +65,10 @@ def check_config(
 ) -> None:
     """Check that an agent could start on this host with a configuration file."""
     require_agent_platform()
-    from swarmlet.node.config import Config, check_engine, check_host, is_agent_running, load_secrets
+    from swarmlet.migrations.directory import load_config
+    from swarmlet.node.config import check_engine, check_host, is_agent_running, load_secrets
 
-    loaded = Config.load(file, settings or [])
+    loaded = load_config(file, settings or [])
     running = is_agent_running(loaded)
     # A running agent occupies the configured ports, so the full host check would fail. Check only the secret files.
     if running:

@@ -31,6 +31,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.machines.doctor.host.basics import run_basic_host_checks
 from swarmlet.features.machines.install.joining import join_cluster
 from swarmlet.main.features import load_features
+from swarmlet.migrations.directory import is_pending
 from swarmlet.node.config import Config, check_host, load_secrets
 from swarmlet.node.config.cluster_keys import extract_values
 
@@ -115,6 +116,12 @@ async def _run(config: Config, features: Sequence[AgentParts]) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
+    if is_pending(config.data_dir):
+        from swarmlet.main.migration import migrate
+
+        await migrate(config, stop)
+        if stop.is_set():
+            return
     await asyncio.to_thread(bootstrap_if_needed, config)
     await join_if_needed(config, stop)
     while not stop.is_set():

@@ -323,10 +323,15 @@ class Consensus:
         if not self.may_lead(self.node_id):
             raise WorkerCannotWrite
 
-        started_at = time.monotonic()
         transaction = prepare_transaction(transaction, self.replica.state, self.store)
         transaction = await self.hooks.encrypt_texts(self, transaction)
+        return await self.submit_verbatim(transaction, timeout_s, fence=fence)
 
+    async def submit_verbatim(
+        self, transaction: Transaction, timeout_s: float = SUBMIT.timeout_s, *, fence: Fence = lambda: None
+    ) -> TransactionResult:
+        """Like `submit`, for a transaction whose values are already as the store must have them."""
+        started_at = time.monotonic()
         if transaction.request is not None:  # the caller has set the request ID, for retries of its own
             result = await self._submit(transaction, timeout_s, fence)
         else:

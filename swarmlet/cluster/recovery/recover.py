@@ -125,6 +125,14 @@ def recover_from_survivor(config: NodeLocation, confirmed: ConfirmCallback) -> N
                 database.write_with_lineage(change, database.lineage.next_epoch())
 
 
+def load_store(directory: DataDirectory) -> Store:
+    """Return the state after all entries of a stopped node's log, committed or not."""
+    finish_log_archiving(directory.raft_log)
+    with closing(LogDatabase.open(directory.raft_log)) as database:
+        store, _ = _replay_log(database.load())
+    return store
+
+
 def _no_state_error(config: NodeLocation) -> RecoveryRefused:
     return RecoveryRefused(
         f"data directory {config.data_dir} holds no cluster state, so there is nothing to recover: run this on "
@@ -350,9 +358,7 @@ def recover_certificates(config: NodeLocation, now: float) -> float:
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         if not strict_paths.exists(directory.raft_log):
             raise _no_state_error(config)
-        with closing(LogDatabase.open(directory.raft_log)) as database:
-            store, _ = _replay_log(database.load())
-            state = ClusterStateReplica(store, load_no_text_keys).state
+        state = ClusterStateReplica(load_store(directory), load_no_text_keys).state
         trusted = TrustedNodes.from_state(state)
         key = NodeKey.load_or_create(directory.path)
         if trusted.role_of(directory.node_id) is not NodeRole.VOTER:

@@ -43,5 +43,6 @@ MACHINES = Feature(
         "release",
         "schema",
         "ssh.declaration",
+        "upgrade.joint_restart",
     ),
 )

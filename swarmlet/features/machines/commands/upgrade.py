@@ -25,9 +25,10 @@ from swarmlet.features.machines.endpoints import ABORT_UPGRADE, GET_RELEASES, GE
 
 if TYPE_CHECKING:
     from swarmlet.features.machines.release import Release
-    from swarmlet.features.machines.schema.upgrades import UpgradeView
+    from swarmlet.features.machines.schema.upgrades import UpgradeNodeView, UpgradeView
 
 POLL_PAUSE_S = 0.8
+MIGRATION_WAIT_S = 600.0
 app = typer.Typer()
 
 
@@ -57,6 +58,7 @@ def upgrade(
         raise ActionFailed("ConflictingOptions", "--release, --status and --abort are mutually exclusive")
     client = connect()
     view = client.call(GET_UPGRADE)
+    needs_migration = False
     if status or (abort and dry_run):
         print_result(view, _describe(view))
         return
@@ -71,7 +73,10 @@ def upgrade(
             limits = {"settle_s": parse_duration_s(settle), "health_timeout_s": parse_duration_s(health_timeout)}
             # Validate the options before the slow build. The real digest replaces this placeholder afterwards.
             request = UpgradeRequest(digest="0" * 64, **limits)
+        needs_migration = _check_migration(client)
         archive = _plan(client, release, dry_run)
+        if needs_migration and not is_machine_readable():
+            print_text("Then all agents restart together to migrate the data, which cannot be undone afterwards.")
         if dry_run:
             return
         confirm(f"Upgrade the cluster to {archive.id}?", yes)
@@ -80,9 +85,23 @@ def upgrade(
         view = client.call(START_UPGRADE, body=request.model_copy(update={"digest": archive.digest}))
     if not detach:
         view = _follow(client, view)
+        if needs_migration and not view.problem:
+            view = _follow_migration(client, view)
     if view.problem and not abort:  # with --abort, a rolled back or failed upgrade is the expected result
         raise ActionFailed("UpgradeFailed", view.problem)
     print_result(view, _describe(view))
+
+
+def _check_migration(client: ApiClient) -> bool:
+    """Return whether the cluster's data needs a migration. Raises `MigrationRefused` if it cannot have one."""
+    from swarmlet.migrations.directory import MigrationRefused
+    from swarmlet.migrations.v1 import running
+
+    if not running.is_running(client):
+        return False
+    if obstacles := running.list_obstacles(client):
+        raise MigrationRefused(obstacles)
+    return True
 
 
 def _plan(client: ApiClient, file: Path | None, dry_run: bool) -> "Release":
@@ -124,6 +143,26 @@ def _follow(client: ApiClient, started: "UpgradeView") -> "UpgradeView":
         progress.update(view.activity or "starting")
         time.sleep(POLL_PAUSE_S)
     return view
+
+
+def _follow_migration(client: ApiClient, installed: "UpgradeView") -> "UpgradeView":
+    """Wait until all agents have restarted and migrated the cluster, or have gone back. Return the upgrade's state."""
+    from swarmlet.migrations.v1 import running
+
+    def poll() -> "tuple[bool, UpgradeView, list[UpgradeNodeView]]":
+        return running.is_running(client), client.call(GET_UPGRADE), client.call(PLAN_UPGRADE).nodes
+
+    assert installed.release is not None
+    progress = ProgressPrinter()
+    progress.update("restarting all agents")
+    for is_old, view, nodes in poll_until_timeout(poll, MIGRATION_WAIT_S, progress):
+        releases = {node.release for node in nodes}
+        if view.problem or (not is_old and releases == {installed.release.id}):
+            return view
+        if is_old and releases.isdisjoint({installed.release.id, ""}):
+            raise ActionFailed("UpgradeFailed", "the new agents did not start: see 'journalctl -u swarmlet' on a node")
+        time.sleep(POLL_PAUSE_S)
+    raise ActionFailed("UpgradeUnfinished", "not all agents have restarted: see 'swarmlet status'")
 
 
 def _describe(view: "UpgradeView") -> str:

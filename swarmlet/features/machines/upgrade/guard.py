@@ -118,7 +118,7 @@ def _run_trial(status: GuardStatus, switch: GuardRequest) -> None:
         # Install the remaining units before `KEPT` is saved, so that an interruption in between still reverts.
         if phase is Phase.KEPT:
             _copy_units(units, NEW_UNITS, layout.SYSTEM_UNITS)
-            _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "daemon-reload")
+            reload_units()
         if phase is not status.phase:
             status = _save_status(status, phase=phase)
         if phase is Phase.KEPT:
@@ -139,7 +139,17 @@ def _activate(release: str, units: list[Path], source: Path) -> int:
     """Make a release current with its units, and restart the agent. Return the ID of the process that was stopped."""
     _link_to_release(layout.CURRENT, release)
     _copy_units(units, source, layout.SYSTEM_UNITS)
+    reload_units()
+    return restart_agent()
+
+
+def reload_units() -> None:
+    """Make systemd read the unit files again."""
     _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "daemon-reload")
+
+
+def restart_agent() -> int:
+    """Restart the agent, and return the ID of the process that was stopped once it has ended."""
     pid = _find_agent_pid()
     deadline = time.monotonic() + STOP_TIMEOUT_S
     _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "restart", "--no-block", "swarmlet")

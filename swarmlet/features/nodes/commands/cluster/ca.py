@@ -67,9 +67,13 @@ def recover(config: ConfigOption, settings: SettingsOption = None) -> None:
     Run it on one voter, with its agent stopped. It also rebuilds that voter's trust.json.
     """
     from swarmlet.cluster.recovery.recover import recover_certificates
-    from swarmlet.node.config import Config
+    from swarmlet.migrations import directory
 
-    until = recover_certificates(Config.load(config, settings or []), time.time())
+    node_config = directory.load_config(config, settings or [])
+    # The recovery replaces the file by which an earlier version's directory is recognized.
+    if directory.check_log(node_config):
+        directory.begin(node_config)
+    until = recover_certificates(node_config, time.time())
     print(
         f"this node has a new certificate: start its agent. "
         f"Until {format_time(until)} it renews the other members', too"

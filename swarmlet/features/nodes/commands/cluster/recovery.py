@@ -31,7 +31,7 @@ def recover(
     Stop the node's agent first.
     """
     from swarmlet.cluster.recovery.recover import discard_damaged_log, recover_from_survivor
-    from swarmlet.node.config import Config
+    from swarmlet.migrations.directory import load_config
 
     def show_and_confirm(findings: Sequence[str]) -> bool:
         """Print what the recovery found, and return whether it may change the data directory."""
@@ -41,7 +41,7 @@ def recover(
     if survivor == discard:  # both options or neither
         message = "pass either --survivor (the quorum is lost) or --discard (this node's log is damaged)"
         raise ActionFailed("ChooseOne", message)
-    node_config = Config.load(config, settings or [])
+    node_config = load_config(config, settings or [])
     if discard:
         old_log = discard_damaged_log(node_config, show_and_confirm)
         success_message = f"the old log is kept in {old_log}; start the agent to fetch the log from its peers"

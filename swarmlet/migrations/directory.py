@@ -1,0 +1,131 @@
+"""The steps of a migration on one host. Each can be repeated, so a power cut only delays them.
+
+`ORIGINALS` exists from before the first change until after the last. It marks the directory as unfinished, and has a
+copy of the Raft log and of each file that is converted before the cluster has decided.
+"""
+
+import os
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+from swarmlet._util import strict_paths
+from swarmlet._util.atomic_file import open_atomic_replacement, sync_directory
+from swarmlet.cluster.raft.storage import DataDirectory
+from swarmlet.cluster.raft.storage.log_database import last_known_progress
+from swarmlet.cluster.recovery.recover import load_store
+from swarmlet.cluster.store import Store
+from swarmlet.errors import SwarmletError
+from swarmlet.migrations import plan
+from swarmlet.migrations.v1 import COMMIT, host, state
+from swarmlet.migrations.v1 import config as old_config
+from swarmlet.node.config import Config, ConfigError
+from swarmlet.node.config.loader import ConfigFile
+
+ORIGINALS = "before-migration"
+
+
+class MigrationRefused(SwarmletError):
+    """A cluster uses features that this version lacks."""
+
+    def __init__(self, obstacles: Sequence[str]) -> None:
+        super().__init__(f"Nothing was changed, and version {COMMIT} can run as before. {' '.join(obstacles)}")
+
+
+def is_pending(data_dir: Path) -> bool:
+    """Return whether a data directory needs a migration, or the rest of one."""
+    return strict_paths.exists(data_dir / ORIGINALS) or host.is_version_1(data_dir)
+
+
+def load_config(path: Path, settings: Sequence[str] = ()) -> Config:
+    """Read a configuration file, in memory converted if its data directory awaits a migration.
+
+    Raises `ConfigError` or `MigrationRefused`.
+    """
+    source = ConfigFile.read(path, settings)
+    try:
+        converted = Config.parse(ConfigFile(path, old_config.convert_config(source.text), source.settings))
+    except (ConfigError, ValueError):
+        return Config.parse(source)  # which gives the error's place in the file itself
+    if not is_pending(converted.data_dir):
+        return Config.parse(source)
+    if obstacles := old_config.list_obstacles(source.text):
+        raise MigrationRefused([f"{path}:", *obstacles])
+    return converted
+
+
+def check_log(config: Config) -> bool:
+    """Return whether a node's log awaits the cluster's decision. Raises `MigrationRefused` if it has obstacles."""
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        store = load_store(directory) if strict_paths.exists(directory.raft_log) else Store()
+    is_undecided = state.is_version_1(store) and not plan.is_decided(store)
+    if is_undecided and (obstacles := state.list_obstacles(store)):
+        raise MigrationRefused(obstacles)
+    return is_undecided
+
+
+def has_snapshot_from(config: Config, index: int) -> bool:
+    """Return whether a stopped node's log begins at an index or later."""
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        progress = last_known_progress(directory.raft_log)
+    return progress is not None and progress.snapshot_index >= index
+
+
+def begin(config: Config) -> None:
+    """Save the originals, and convert the files that the agent's core needs to start."""
+    text = _read_config_text(config)
+    if old_config.convert_config(text) != text and not os.access(config.file.resolve().parent, os.W_OK):
+        raise MigrationRefused([f"{config.file} has keys of that version, and cannot be written: make it writable."])
+
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        originals = directory.path / ORIGINALS
+        # The directory is of the old version again if that has run since an earlier attempt.
+        if host.is_version_1(directory.path) or not strict_paths.exists(originals):
+            originals.mkdir(mode=0o700, exist_ok=True)
+            sync_directory(directory.path)
+            prepared_files = [directory.path / name for name in host.PREPARED_FILES]
+            for file in (*directory.path.glob(f"{directory.raft_log.name}*"), config.file, *prepared_files):
+                _copy_file(file, originals / file.name)
+        host.prepare(directory.path)
+
+
+def abandon(config: Config) -> None:
+    """Put the original files back for the old version. Its log needs nothing, since the cluster has not decided."""
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        for name in host.PREPARED_FILES:
+            _copy_file(directory.path / ORIGINALS / name, directory.path / name)
+        _delete_originals(directory.path)
+
+
+def finish(config: Config) -> None:
+    """Convert the other files, once this node's log begins with the converted state."""
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        host.finish(config)
+        text = _read_config_text(config)
+        if (converted := old_config.convert_config(text)) != text:
+            _replace_config(config.file.resolve(), converted)
+        _delete_originals(directory.path)
+
+
+def _read_config_text(config: Config) -> str:
+    return ConfigFile.read(config.file).text
+
+
+def _replace_config(path: Path, text: str) -> None:
+    mode = path.stat().st_mode
+    with open_atomic_replacement(path, path.with_name(f".{path.name}.new")) as file:
+        os.fchmod(file.fileno(), mode)
+        file.write(text.encode())
+
+
+def _copy_file(source: Path, target: Path) -> None:
+    """Copy a file durably, if it exists."""
+    if strict_paths.exists(source):
+        with source.open("rb") as original, open_atomic_replacement(target, target.with_name("copy.new")) as copy:
+            shutil.copyfileobj(original, copy)
+
+
+def _delete_originals(data_dir: Path) -> None:
+    # The old log has texts in the clear that the present version encrypts, so it must not stay.
+    shutil.rmtree(data_dir / ORIGINALS)
+    sync_directory(data_dir)
