@@ -121,6 +121,8 @@ class Agent:
         """Extra environment variables for the agent's process."""
         self.own_settings: dict[str, str] = {}
         """Configuration overrides that apply at every start."""
+        self.omitted_settings: set[str] = set()
+        """Those of the lab's own overrides that the agent does not get."""
         self.has_short_observation = True
         self.has_short_node_wait = True
         self.has_automatic_backups = False
@@ -141,6 +143,7 @@ class Agent:
             **self.host.settings(),
             **self.own_settings,
         }
+        values = {key: value for key, value in values.items() if key not in self.omitted_settings}
         return [argument for key, value in values.items() for argument in ("--set", f"{key}={value}")]
 
     def start(self, peers: list[str], *extra: str) -> None:
@@ -248,7 +251,7 @@ class Cluster:
         self.token = secrets.token_hex(16)
         """The API token of all agents, for requests over TCP."""
         self.agents = [Agent(host, self.token) for host in self.hosts]
-        self._roles = [NodeRole.VOTER] * (count - workers) + [NodeRole.NODE] * workers
+        self.roles = [NodeRole.VOTER] * (count - workers) + [NodeRole.NODE] * workers
         self._is_founded = False
         for agent in self.agents:
             agent.before_start = self._found
@@ -258,7 +261,7 @@ class Cluster:
         if not self._is_founded:
             self._is_founded = True
             first, *others = self.agents
-            terms = [JoinTokenOptions(role, TOKENS_VALID_S, 1) for role in self._roles[1:]]
+            terms = [JoinTokenOptions(role, TOKENS_VALID_S, 1) for role in self.roles[1:]]
             overrides = [
                 argument.removeprefix("--set=") for argument in (*first.settings([]), *extra) if argument != "--set"
             ]
@@ -300,7 +303,7 @@ class Cluster:
     def wait_formed(self, timeout_s: float = READY_DEADLINE_S) -> None:
         """Wait until every agent knows the leader, all nodes are up and the expected number vote."""
         voters = 1 if len(self.agents) < 3 else 3 if len(self.agents) < 7 else 5
-        eligible = self._roles.count(NodeRole.VOTER)
+        eligible = self.roles.count(NodeRole.VOTER)
         voters = min(voters, eligible - 1 + eligible % 2)
 
         def formed() -> bool:

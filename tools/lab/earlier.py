@@ -5,22 +5,36 @@ those of this checkout.
 """
 
 import fcntl
+import json
 import shutil
 import subprocess
 import sysconfig
 import venv
 from pathlib import Path
 
+from lab.cluster import Cluster
 from lab.conda_tools import CACHE
 from lab.release import ROOT, Release
+from lab.workspace import run
 
 COMMITS = ("9d809476", "6a1a011a7", "3725db23d")
 """The commits of the earlier versions in docs/reference/compatibility.md, oldest first."""
+START_S = 90.0
 PROGRAM = """\
 #!{python}
 import sys
 from swarmlet.main.entry import main
 sys.exit(main())
+"""
+FOUND = """
+import json, sys
+from pathlib import Path
+from swarmlet.cluster.identity.bootstrap import bootstrap_cluster
+from swarmlet.cluster.pki.join_tokens import JoinTokenOptions
+from swarmlet.model.identity import NodeRole
+directory, name, *roles = sys.argv[1:]
+terms = [JoinTokenOptions(NodeRole(role), 86_400, 1) for role in roles]
+print(json.dumps(bootstrap_cluster(Path(directory), "swarmlet", name, terms, settings={"scanning.database_url": ""})))
 """
 
 
@@ -37,6 +51,24 @@ def check_out(commit: str) -> Release:
         (packages,) = directory.glob("lib/python*/site-packages")
         (packages / "earlier.pth").write_text(f"{directory / 'source'}\n{sysconfig.get_path('purelib')}\n")
     return release
+
+
+def start_cluster(lab: Cluster, commit: str) -> None:
+    """Found and start a lab's cluster with an earlier commit's code, and its default settings."""
+    release = check_out(commit)
+    first, *others = lab.agents
+    python = release.program.with_name("python")
+    tokens = run(str(python), "-P", "-c", FOUND, str(first.data_directory), first.name, *lab.roles[1:])
+    for agent, token in zip(others, json.loads(tokens), strict=True):
+        agent.join_token = token
+    for agent in lab.agents:
+        agent.release = release
+        agent.omitted_settings = {"outbound.allow"}  # the first version lacks it
+        agent.before_start = lambda _extra: None
+    lab.use_default_observation()
+    lab.use_default_node_wait()
+    lab.use_default_backups()
+    lab.start(timeout_s=START_S)
 
 
 def _install(commit: str, directory: Path) -> None:

@@ -1,47 +1,23 @@
-# A queue, a database and a worker whose code is mounted, as Compose users write it. No service sets `hostname`.
-x-app: &app
-  image: python:3
-  working_dir: /app
-  volumes: [./src:/app]
-  environment:
-    RELEASE: ${RELEASE}
-    PYTHONDONTWRITEBYTECODE: "1"
-
+# A built application with uploads, and its database on a replicated volume. Every version of swarmlet can deploy it.
+name: orders
 services:
-  worker:
-    <<: *app
-    command: python3 -m celery --app orders worker --pool solo --without-mingle --without-gossip --loglevel info
-    depends_on:
-      migrate: {condition: service_completed_successfully}
-      queue: {condition: service_healthy}
-
-  migrate:
-    <<: *app
-    command: python3 orders.py migrate
-    depends_on:
-      db: {condition: service_healthy}
-
+  web:
+    build: .
+    restart: unless-stopped
+    environment: {RELEASE: "${RELEASE}"}
+    secrets: [db_password]
+    volumes: ["uploads:/uploads"]
+    depends_on: {db: {condition: service_healthy}}
+    healthcheck: {test: "curl -fs localhost:8000/release", interval: 30s, start_period: 3m, start_interval: 2s}
+    x-swarmlet: {ingress: {host: orders.internal, port: 8000}}
   db:
-    image: postgres:17
-    environment: {POSTGRES_USER: orders, POSTGRES_PASSWORD: sesame}
-    volumes: [db:/var/lib/postgresql/data]
-    healthcheck:
-      test: [CMD-SHELL, pg_isready -h localhost -U orders]
-      interval: 5s
-      start_period: 2m
-
-  queue:
-    image: rabbitmq:4-alpine
-    environment:
-      RABBITMQ_DEFAULT_USER: orders
-      RABBITMQ_DEFAULT_PASS: sesame
-      RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: +S 1 +sbwt none
-    volumes: [queue:/var/lib/rabbitmq]
-    healthcheck:
-      test: [CMD, bash, -c, "</dev/tcp/127.0.0.1/5672"]
-      interval: 5s
-      start_period: 2m
-
+    image: docker.io/library/postgres:17
+    environment: {POSTGRES_PASSWORD_FILE: /run/secrets/db_password}
+    secrets: [db_password]
+    volumes: ["db:/var/lib/postgresql/data"]
+    healthcheck: {test: pg_isready -h localhost, interval: 30s, start_period: 3m, start_interval: 2s}
 volumes:
-  db:
-  queue:
+  db: {x-swarmlet: {replicas: 2}}
+  uploads:
+secrets:
+  db_password: {environment: DB_PASSWORD}
