@@ -47,7 +47,7 @@ def start() -> None:
     require_agent_platform()
     from swarmlet.errors import ActionFailed
     from swarmlet.features.machines.commands.installation import finish_installation
-    from swarmlet.migrations.directory import load_config
+    from swarmlet.migrations.directory import is_pending, load_config
     from swarmlet.node.config import check_host, is_agent_running
     from swarmlet.node.config.live import load_applied_config
     from swarmlet.node.config.planned import default_config_path
@@ -55,7 +55,7 @@ def start() -> None:
     config = load_config(default_config_path())
     if is_agent_running(config):
         raise ActionFailed("AgentRuns", "this host's agent is already running: see 'swarmlet status'")
-    check_host(config)
+    check_host(config, skips_membership=is_pending(config.data_dir))
     finish_installation(load_applied_config(config), start=True, success_message=f"{config.name} has started")
 
 
@@ -65,7 +65,7 @@ def check_config(
 ) -> None:
     """Check that an agent could start on this host with a configuration file."""
     require_agent_platform()
-    from swarmlet.migrations.directory import load_config
+    from swarmlet.migrations.directory import is_pending, load_config
     from swarmlet.node.config import check_engine, check_host, is_agent_running, load_secrets
 
     loaded = load_config(file, settings or [])
@@ -74,7 +74,7 @@ def check_config(
     if running:
         load_secrets(loaded)
     else:
-        check_host(loaded)
+        check_host(loaded, skips_membership=is_pending(loaded.data_dir))
     engine = check_engine(loaded)
     if is_machine_readable():
         node = {"name": loaded.name, "cluster": loaded.cluster}

@@ -44,7 +44,7 @@ log = structlog.get_logger()
 
 def run_agent(config: Config) -> int:
     """Run the agent until SIGTERM or SIGINT, and return the exit status. Raises `ConfigError` before any write."""
-    check_host(config)
+    check_host(config, skips_membership=is_pending(config.data_dir))
     with redirect_stderr(unwrap(sys.stderr)):  # the log has colours, and quotes its values itself
         configure_logging(config.log.level, config.log.format)
     for result in run_basic_host_checks(config):

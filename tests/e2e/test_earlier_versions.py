@@ -93,7 +93,7 @@ def test_the_migration_waits_for_every_old_agent_and_keeps_their_writes(lab: Clu
         try:
             lagging.get("/v1/status")
         except ApiFailure as refusal:
-            if "waits for the new version on node2, node3 and node4" in str(refusal):
+            if "waits for the new version on node2, node3, node4" in str(refusal):
                 return True
             raise
         return False

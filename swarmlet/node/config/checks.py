@@ -25,19 +25,19 @@ ROUTE_PROBE_ADDRESSES = Address("192.0.2.1", 9), Address("2001:db8::1", 9)
 UNIX_CONNECT_TIMEOUT_S = 1.0
 
 
-def check_host(config: Config, *, is_joining: bool = False) -> None:
+def check_host(config: Config, *, skips_membership: bool = False) -> None:
     """Run all preflight checks.
 
     Args:
         config: The configuration to check.
-        is_joining: The node is about to get a certificate, so skip the membership check.
+        skips_membership: The node is about to get a certificate, or has one in the format of an earlier version.
 
     Raises:
         ConfigError: If the agent could not start.
     """
     check_addresses(config)
     check_data_dir(config)
-    if not is_joining:
+    if not skips_membership:
         _check_membership(config)
     load_secrets(config)
     is_new_node = read_identity(config.data_dir) is None

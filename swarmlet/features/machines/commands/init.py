@@ -46,7 +46,7 @@ def init(
     node_config = planned.config.with_overrides([text for text in overrides if text not in host_overrides])
     if is_agent_running(node_config):
         raise AlreadyMember(node_config.data_dir)
-    check_host(node_config, is_joining=True)  # like a joining node, this one is not a member yet
+    check_host(node_config, skips_membership=True)  # like a joining node, this one is not a member yet
     planned.write()
     token_options = [FIRST_TOKEN] if with_token else []
     tokens = bootstrap_cluster(

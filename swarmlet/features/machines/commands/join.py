@@ -65,7 +65,7 @@ def join(
         raise ActionFailed(
             "AgentRuns", "this host's agent is already running (`swarmlet status`): to join again, stop it first"
         )
-    check_host(node_config, is_joining=True)
+    check_host(node_config, skips_membership=True)
     role = asyncio.run(join_cluster(node_config, parsed_token, peers)).role
     planned.write()
     finish_installation(
