@@ -34,7 +34,8 @@ from swarmlet.cluster.pki.join_tokens import JoinTokenOptions
 from swarmlet.model.identity import NodeRole
 directory, name, *roles = sys.argv[1:]
 terms = [JoinTokenOptions(NodeRole(role), 86_400, 1) for role in roles]
-print(json.dumps(bootstrap_cluster(Path(directory), "swarmlet", name, terms, settings={"scanning.database_url": ""})))
+settings = {"scanning.database_url": '""'}
+print(json.dumps(bootstrap_cluster(Path(directory), "swarmlet", name, terms, settings=settings)))
 """
 
 
