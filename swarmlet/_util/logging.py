@@ -2,6 +2,7 @@
 
 import logging
 import sys
+from contextlib import AbstractContextManager
 from typing import Literal
 
 import structlog
@@ -17,6 +18,7 @@ def configure_logging(level: str, form: Literal["text", "json"]) -> None:
     structlog.configure(
         processors=[
             structlog.contextvars.merge_contextvars,
+            _drop_muted_event,
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso"),
             structlog.processors.format_exc_info,
@@ -26,3 +28,14 @@ def configure_logging(level: str, form: Literal["text", "json"]) -> None:
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
     )
+
+
+def mute_events(*events: str) -> AbstractContextManager[None]:
+    """Leave some events out of the log during a block, also in the tasks that it starts."""
+    return structlog.contextvars.bound_contextvars(muted_events=events)
+
+
+def _drop_muted_event(_logger: object, _level: str, fields: structlog.typing.EventDict) -> structlog.typing.EventDict:
+    if fields["event"] in fields.pop("muted_events", ()):
+        raise structlog.DropEvent
+    return fields

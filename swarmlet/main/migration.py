@@ -6,6 +6,7 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from swarmlet._util.logging import mute_events
 from swarmlet.agent.agent import Agent
 from swarmlet.agent.component import AgentParts
 from swarmlet.agent.components.cluster import ClusterComponent
@@ -31,7 +32,8 @@ async def migrate(config: Config, stop: asyncio.Event) -> None:
     await asyncio.to_thread(directory.begin, config)
 
     while not stop.is_set():
-        result = await _run_core(config, upgrade, stop)
+        with mute_events("object_unreadable", "gossip_record_undecodable"):  # that is what is being mended
+            result = await _run_core(config, upgrade, stop)
         if result.outcome is Outcome.ABANDONED:
             assert upgrade is not None, "only an upgrade has a way back"
             await asyncio.to_thread(directory.abandon, config)
@@ -53,7 +55,7 @@ async def _run_core(config: Config, upgrade: GuardedUpgrade | None, stop: asynci
         return MigrationComponent(context.get(ClusterComponent), upgrade, ended)
 
     @web.middleware
-    async def refuse(_request: web.Request, _handler: Handler) -> web.Response:
+    async def refuse(request: web.Request, handler: Handler) -> web.Response:
         detail = f"this node is migrating the cluster from version {COMMIT}: {component.activity}"
         return problem_response(Problem(title="Migrating", status=503, detail=detail, safe_to_retry=True))
 
