@@ -6,6 +6,7 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from swarmlet._util.channel import run_with_background
 from swarmlet._util.logging import mute_events
 from swarmlet.agent.agent import Agent
 from swarmlet.agent.component import AgentParts
@@ -18,6 +19,7 @@ from swarmlet.features.machines.upgrade.joint_restart import GuardedUpgrade
 from swarmlet.migrations import directory
 from swarmlet.migrations.component import MigrationComponent, Outcome
 from swarmlet.migrations.v1 import COMMIT
+from swarmlet.migrations.v1.data_plane import keep_serving
 from swarmlet.node.config import Config, load_secrets
 
 log = structlog.get_logger()
@@ -54,6 +56,10 @@ async def _run_core(config: Config, upgrade: GuardedUpgrade | None, stop: asynci
     def build_component(context: AgentContext) -> MigrationComponent:
         return MigrationComponent(context.get(ClusterComponent), upgrade, ended)
 
+    async def end_at_stop() -> None:
+        await stop.wait()
+        ended.set()
+
     @web.middleware
     async def refuse(request: web.Request, handler: Handler) -> web.Response:
         detail = f"this node is migrating the cluster from version {COMMIT}: {component.activity}"
@@ -65,10 +71,5 @@ async def _run_core(config: Config, upgrade: GuardedUpgrade | None, stop: asynci
     async with Agent.open(config, token, [AgentParts([routes], [build_component])]) as agent:
         component = agent.context.get(MigrationComponent)
         agent.duty_runners.clear()  # nothing may change the state that is being converted
-        stopping = asyncio.create_task(stop.wait())
-        stopping.add_done_callback(lambda _: ended.set())
-        try:
-            await agent.run(ended)
-        finally:
-            stopping.cancel()
+        await run_with_background(agent.run(ended), end_at_stop(), keep_serving(config.data_dir))
     return component

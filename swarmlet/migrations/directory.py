@@ -13,11 +13,10 @@ from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import open_atomic_replacement, sync_directory
 from swarmlet.cluster.raft.storage import DataDirectory
 from swarmlet.cluster.raft.storage.log_database import last_known_progress
-from swarmlet.cluster.recovery.recover import load_store
 from swarmlet.cluster.store import Store
 from swarmlet.errors import SwarmletError
 from swarmlet.migrations import plan
-from swarmlet.migrations.v1 import COMMIT, host, state
+from swarmlet.migrations.v1 import COMMIT, host
 from swarmlet.migrations.v1 import config as old_config
 from swarmlet.node.config import Config, ConfigError
 from swarmlet.node.config.loader import ConfigFile
@@ -56,6 +55,10 @@ def load_config(path: Path, settings: Sequence[str] = ()) -> Config:
 
 def check_log(config: Config) -> bool:
     """Return whether a node's log awaits the cluster's decision. Raises `MigrationRefused` if it has obstacles."""
+    # Every agent imports this module, and few need these.
+    from swarmlet.cluster.recovery.recover import load_store
+    from swarmlet.migrations.v1 import state
+
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         store = load_store(directory) if strict_paths.exists(directory.raft_log) else Store()
     is_undecided = state.is_version_1(store) and not plan.is_decided(store)

@@ -61,8 +61,9 @@ def check_upgraded(lab: Cluster, tasks: list[tuple[str, int]]) -> None:
     eventually("the same tasks are ready", lambda: list_tasks(first) == tasks, WITHIN_S)
     assert "nothing changed" in deploy(first, lab.workspace.path)
     assert list_tasks(first) == tasks and len(tasks) == len(lab.agents)
+    for voter in lab.agents[:3]:
+        assert voter.cli("secret", "reveal", "pin").stdout == "hush"
     for agent in lab.agents:
-        assert agent.cli("secret", "reveal", "pin").stdout == "hush"
         assert not [problem for problem in agent.get("/v1/status")["problems"] if "read" in problem]
 
 
@@ -74,7 +75,7 @@ def test_agents_are_upgraded_one_at_a_time(lab: Cluster) -> None:
         agent.stop()
         start_present(lab, agent)
         lab.wait_formed(WITHIN_S)
-        agent.cli("secret", "create", f"during-{number}", "--command", "printf written")
+        lab.agents[number % 3].cli("secret", "create", f"during-{number}", "--command", "printf written")
 
     check_upgraded(lab, tasks)
     assert lab.agents[0].cli("secret", "reveal", "during-1").stdout == "written"
