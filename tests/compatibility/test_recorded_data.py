@@ -39,6 +39,8 @@ def rename_first_facts(facts: Any) -> Any:
         stack["deployment"] = stack.pop("revision_number")
     for policy in replies["policies"]:
         del policy["rules"]  # its one rule allows everything
+    (web,) = (service for service in replies["services"] if service["id"] == "shop.web")
+    del web["revision"]  # its probe's default path is no longer stored, which gives its template another hash
     for revision in replies["stacks/shop/revisions"]:
         del revision["service_revisions"]
     replies["stacks/shop/deployments"] = replies.pop("stacks/shop/revisions")

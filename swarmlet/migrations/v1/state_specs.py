@@ -7,6 +7,7 @@ templates keep their encoding, and so their hash. The others get a new hash in e
 import hashlib
 from collections.abc import Iterator
 from functools import partial
+from typing import Any
 
 import msgpack
 
@@ -14,7 +15,8 @@ from swarmlet.migrations.v1.state_keys import ConversionKeys
 from swarmlet.migrations.v1.state_objects import STACK_REVISIONS, Plain, PlainObjects, blame, drop_fields
 from swarmlet.migrations.v1.state_sources import DeclaredServices
 from swarmlet.model.alerts import INCIDENTS
-from swarmlet.model.encrypted_fields import convert_sensitive_texts, list_encrypted_texts
+from swarmlet.model.encrypted_fields import convert_sensitive_texts, is_encrypted_text, list_encrypted_texts
+from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import ServiceId, StackName, service_id, stack_of
 from swarmlet.model.images import is_pushed
 from swarmlet.model.mount_options import convert_option_values, identify_share
@@ -57,7 +59,7 @@ def convert_specs(objects: PlainObjects, keys: ConversionKeys, declared: Declare
     for service, spec in specs:
         with blame(SERVICES + service):
             encrypt = partial(keys.encrypt_text, stack_of(service))
-            encrypted = convert_sensitive_texts(ServiceSpec.model_validate(spec), encrypt)
+            encrypted = convert_sensitive_texts(_decrypt_defaults(ServiceSpec.model_validate(spec), keys), encrypt)
             spec.update(encrypted.model_dump(mode="json", exclude_defaults=True))
 
 
@@ -150,7 +152,28 @@ def _convert_template(
         del plain["pull_policy"]
     for mount in plain.get("mounts", ()):
         encrypt_driver_options(mount, keys)
-    return convert_sensitive_texts(TaskTemplate.model_validate(plain), partial(keys.encrypt_text, stack_of(service)))
+    template: TaskTemplate = _decrypt_defaults(TaskTemplate.model_validate(plain), keys)
+    return convert_sensitive_texts(template, partial(keys.encrypt_text, stack_of(service)))
+
+
+def _decrypt_defaults(value: Any, keys: ConversionKeys) -> Any:
+    """Return a value without the defaults that version 1 has encrypted, such as a probe's path `/`."""
+    if isinstance(value, tuple):
+        return tuple(_decrypt_defaults(item, keys) for item in value)
+    if isinstance(value, dict):
+        return {key: _decrypt_defaults(item, keys) for key, item in value.items()}
+    if not isinstance(value, FrozenModel):
+        return value
+
+    fields = {}
+    for name, declared in type(value).model_fields.items():
+        item = getattr(value, name)
+        is_encrypted = isinstance(item, str) and is_encrypted_text(item)
+        if is_encrypted and isinstance(declared.default, str) and keys.decrypt_text(item) == declared.default:
+            fields[name] = declared.default
+        else:
+            fields[name] = _decrypt_defaults(item, keys)
+    return value.model_copy(update=fields)
 
 
 def _compute_old_revision(template: Plain) -> str:
