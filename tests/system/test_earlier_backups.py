@@ -40,7 +40,10 @@ def deploy(agent: Agent, directory: Path, *volumes: str) -> None:
         "volumes": {name: {} for name in volumes},
     }
     (directory / "compose.yaml").write_text(json.dumps(document))
-    agent.cli("deploy", "shop", "-f", str(directory / "compose.yaml"), "--yes", timeout_s=3 * WITHIN_S)
+    options = ["--yes"]
+    if "spare" not in volumes and agent.release.name != earlier.COMMITS[0]:
+        options.append("--accept-risk=detaches-data:shop_spare")
+    agent.cli("deploy", "shop", "-f", str(directory / "compose.yaml"), *options, timeout_s=3 * WITHIN_S)
 
 
 def back_up(agent: Agent, *volumes: str) -> None:

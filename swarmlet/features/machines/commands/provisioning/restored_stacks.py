@@ -17,6 +17,7 @@ from swarmlet.features.backups.schema import VolumeBackupsView
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.features.volumes.schema import VolumeView
 from swarmlet.model.ids import is_rehearsal, is_test_copy
+from swarmlet.model.quantities import format_name_list
 
 
 class Stage(Enum):
@@ -46,6 +47,11 @@ class Part(NamedTuple):
     is_limited: bool = False
     """It is done, but `status` says what it lacks."""
 
+    @property
+    def is_open(self) -> bool:
+        """Whether it may still change by itself."""
+        return self.stage in (Stage.WORKING, Stage.WAITING)
+
     def describe(self) -> str:
         """Return its status and the next step as sentences."""
         return f"{self.name} {self.status.rstrip('.')}. {self.next_step}".strip()
@@ -59,6 +65,7 @@ def wait_until_restored(client: ApiClient) -> list[str]:
     """
     progress = ProgressPrinter()
     parts: list[Part] = []
+    awaited_names: list[str] = []
     stacks: Sequence[StackView] = ()
     for stacks, volumes, backups in poll_until_timeout(partial(_fetch_views, client), None, progress):
         parts = judge_parts(stacks, volumes, backups)
@@ -69,6 +76,10 @@ def wait_until_restored(client: ApiClient) -> list[str]:
                 progress.measure(part.name, progress.elapsed_s)
         if has_ended(parts, progress.stalled_s):
             break
+        open_names = [part.name for part in parts if part.is_open]
+        if open_names != awaited_names:
+            awaited_names = open_names
+            progress.update(f"waiting for {format_name_list(open_names)}")
 
     if unfinished := [part for part in parts if part.stage is not Stage.DONE]:
         causes = " ".join(part.describe() for part in unfinished)
@@ -106,7 +117,7 @@ def judge_parts(
 
 def has_ended(parts: Sequence[Part], stalled_s: float) -> bool:
     """Return whether further waiting is useless, given for how long nothing has changed."""
-    open_parts = [part for part in parts if part.stage in (Stage.WORKING, Stage.WAITING)]
+    open_parts = [part for part in parts if part.is_open]
     return all(part.stage is Stage.WAITING and stalled_s >= STALL_TIMEOUT_S + part.quiet_s for part in open_parts)
 
 
@@ -147,7 +158,7 @@ def _judge_volume(volume: VolumeView, backups: VolumeBackupsView | None) -> Part
     if operation is not None and not operation.is_finished:
         if operation.error:
             return build(Stage.WAITING, f"is not restored yet: {operation.error}", inspect)
-        return build(Stage.WORKING, "is being restored", amount=operation.progress)
+        return build(Stage.WORKING, "is being restored", amount=f"({operation.progress})")
     if volume.state not in ("unavailable", "unknown"):
         return build(Stage.DONE, "is restored" if volume.is_restored else "needs no restore")
 
