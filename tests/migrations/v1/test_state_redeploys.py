@@ -65,7 +65,7 @@ services:
   hours: {image: app, pull_policy: every_12h}
   never: {image: app, pull_policy: never}
 """,
-    "nextcloud": (REAL / "nextcloud-redis-mariadb.yaml").read_text(),
+    "nextcloud": (REAL / "nextcloud-redis-mariadb.yaml").read_text().replace("80:80", "81:80"),
 }
 OLD_FINGERPRINT = """
 import sys
