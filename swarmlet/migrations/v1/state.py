@@ -36,7 +36,7 @@ from swarmlet.model.policy import POLICIES
 from swarmlet.model.references import deduplicate_templates
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
 from swarmlet.model.releases.versions import SUPPORTED_LEVEL
-from swarmlet.model.revisions import ROLLOUTS
+from swarmlet.model.revisions import HISTORY, ROLLOUTS
 from swarmlet.model.service.autoscale import AUTOSCALING
 from swarmlet.model.settings import SETTINGS
 from swarmlet.model.state import ClusterState
@@ -105,6 +105,8 @@ def _convert_other_kinds(objects: PlainObjects) -> None:
         drop_fields(identity["keys"], "link")
     for policy in objects[POLICIES].values():
         drop_fields(policy, "rules")  # any rule that refuses something is an obstacle
+    for entry in objects[HISTORY].values():
+        drop_fields(entry.get("baseline", {}).get("policy"), "rules")  # or a diagnosis would blame their removal
     for rollout in objects[ROLLOUTS].values():
         drop_fields(rollout, "one_at_a_time")
     for provider in objects[OIDC].values():

@@ -1,6 +1,7 @@
 """The Compose files that version 1 has stored with each stack revision, and what only they say about a service."""
 
 import zlib
+from collections.abc import Iterator
 
 from msgspec import json
 
@@ -11,6 +12,7 @@ from swarmlet.migrations.v1.state_objects import STACK_REVISIONS, Plain, PlainOb
 from swarmlet.model.clones import CLONES
 from swarmlet.model.deployments import DEPLOYMENTS
 from swarmlet.model.frozen import decode
+from swarmlet.model.objects import STACKS
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.workloads.encryption.sources import StackSource
 
@@ -22,7 +24,7 @@ class DeclaredServices:
         self._objects = objects
         self._keys = keys
         self._trees: dict[tuple[str, int], Node | None] = {}
-        self._nodes: dict[str, list[Node]] = {}
+        self._histories = {stack: objects.list_stack_revisions(stack) for stack in objects[STACKS]}
 
     def restarts_on_failure(self, service: str) -> bool:
         """Return whether the newest files with either have `restart: on-failure`, rather than no restart policy."""
@@ -45,17 +47,16 @@ class DeclaredServices:
                 return True
         return False
 
-    def _list_nodes(self, service: str) -> list[Node]:
-        """Return a service's definition in each known source, newest first. A clone's go on with its parent's."""
-        if service not in self._nodes:
-            nodes = self._nodes[service] = []
-            stack, _, name = service.partition(".")
-            for revision in reversed(self._objects.list_stack_revisions(stack)):
+    def _list_nodes(self, service: str) -> Iterator[Node]:
+        """Yield a service's definition in each known source, newest first. A clone's go on with its parent's."""
+        stack, _, name = service.partition(".")
+        visited_stacks = set[str]()
+        while stack not in visited_stacks:
+            visited_stacks.add(stack)
+            for revision in reversed(self._histories.get(stack, ())):
                 if node := _follow_keys(self._load_tree(revision), "services", name):
-                    nodes.append(node)
-            if clone := self._objects[CLONES].get(stack):
-                nodes += self._list_nodes(f"{clone['parent']}.{name}")
-        return self._nodes[service]
+                    yield node
+            stack = self._objects[CLONES].get(stack, {}).get("parent", stack)
 
     def _load_tree(self, revision: Plain) -> Node | None:
         """Return a revision's files after merging and interpolation, even if they have keys that are gone."""

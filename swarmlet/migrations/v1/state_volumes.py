@@ -51,7 +51,9 @@ def convert_volumes(objects: PlainObjects, keys: ConversionKeys) -> None:
             _convert_record(objects, record)
             records_by_stack[record["stack"]].append(record)
     for stack, records in records_by_stack.items():
-        _join_sets(records)
+        sets = _group_sets(records)
+        _spare_manual_sets(objects, sets)
+        _join_sets(sets)
         _keep_longest_retention(objects, stack)
 
 
@@ -100,22 +102,42 @@ def _convert_record(objects: PlainObjects, record: Plain) -> None:
             drop_fields(record, "scheduled_at")  # so that it is due
 
 
-def _join_sets(records: list[Plain]) -> None:
+def _group_sets(records: list[Plain]) -> list[dict[str, Plain]]:
+    """Return a stack's sets, newest first. Each has its backups by the name of their record."""
+    sets = defaultdict[str, dict[str, Plain]](dict)
+    for record in records:
+        for backup in record.get("backups", ()):
+            sets[backup["set_id"]][record["name"]] = backup
+    return sorted(sets.values(), key=lambda backups: -_get_first(backups)["created_at"])
+
+
+def _spare_manual_sets(objects: PlainObjects, sets: list[dict[str, Plain]]) -> None:
+    """Keep the backups of volumes without a `backup` key from expiring, as in version 1.
+
+    Only standalone backups do not expire now. A volume's newest one stays that of its stack, for a restore.
+    """
+    seen_names = set[str]()
+    for backups in sets:
+        volumes = [objects[VOLUMES].get(name) for name in backups]
+        is_manual = all(volume is not None and "backup" not in volume["options"] for volume in volumes)
+        if is_manual and seen_names.issuperset(backups):
+            for backup in backups.values():
+                backup["is_standalone"] = True
+        seen_names.update(backups)
+
+
+def _join_sets(sets: list[dict[str, Plain]]) -> None:
     """Give the backups of one round of a stack's schedule one set.
 
     Version 1 has a set for each placement group. Retention now keeps a number of sets for the whole stack, so those of
     one day would displace each other, and a restore of the stack would get only some of its volumes.
     """
-    sets = defaultdict[str, dict[str, Plain]](dict)
-    for record in records:
-        for backup in record.get("backups", ()):
-            sets[backup["set_id"]][record["name"]] = backup
-
     rounds: list[dict[str, Plain]] = []
-    for backups in sorted(sets.values(), key=lambda backups: -_get_first(backups)["created_at"]):
+    for backups in sets:
         first = _get_first(backups)
-        if len(backups) != first.get("set_size", 1):
-            continue  # a set that has lost a part stays incomplete
+        is_complete = len(backups) == first.get("set_size", 1)
+        if not is_complete or first.get("is_standalone"):
+            continue
         candidates = (members for members in rounds if _is_same_round(members, backups))
         if members := next(candidates, None):
             members.update(backups)

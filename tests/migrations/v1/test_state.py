@@ -196,6 +196,14 @@ def test_the_backups_of_a_stacks_volumes_form_common_sets(old: OldState) -> None
     assert [(len(found.backups), found.is_complete) for found in list_sets(records, SHOP)] == [(2, True), (2, True)]
 
 
+def test_backups_that_were_taken_by_hand_do_not_begin_to_expire(old: OldState) -> None:
+    old.put("volumes/shop_data", options={})
+
+    record = read(old.convert(), "volume-backups/shop_data")
+
+    assert [backup.is_standalone for backup in record.backups] == [True, False]
+
+
 def test_one_volumes_short_retention_does_not_shorten_anothers(old: OldState) -> None:
     short = {"backup": {"schedule": "@yearly", "test": "files", "keep": {"daily": 1, "monthly": 0}}}
     old.change_spec("shop.web", volume_options={"shop_cache": short})

@@ -99,16 +99,16 @@ def test_an_unchanged_project_replaces_no_task_and_raises_no_risk(upgraded: Upgr
 
 
 def test_the_clone_keeps_its_login_and_its_variables(upgraded: Upgraded) -> None:
-    (service,) = [row for row in upgraded.agent.get("/v1/objects/services")["items"] if "copy.web" in json.dumps(row)]
+    (route,) = [route for route in upgraded.agent.get("/v1/ingress")["routes"] if route["service"] == "copy.web"]
 
-    assert '"ada"' in json.dumps(service) and '"is_denied": true' not in json.dumps(service)
+    assert not route["denied"] and "ada" in json.dumps(upgraded.agent.get("/v1/services/copy.web/config"))
     assert "kept" in json.dumps(upgraded.agent.get("/v1/stacks/copy/env/values"))
 
 
 def test_a_rollback_and_a_restore_reach_earlier_deployments(upgraded: Upgraded) -> None:
-    upgraded.agent.cli("rollback", "shop", "--to", "1", "--yes")
+    upgraded.agent.cli("rollback", "shop", "--to", "1")
     upgraded.agent.cli("restore", "shop", "--before", "2", "--yes")
 
     history = read_history(upgraded.agent)
     assert history[max(history)]["status"] == "healthy"
-    assert "sleep 9001" in json.dumps(upgraded.agent.get("/v1/services/shop.app/config?reveal=1"))
+    assert "sleep 9001" in json.dumps(upgraded.agent.get("/v1/services/shop.app/config"))
