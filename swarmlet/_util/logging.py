@@ -2,10 +2,14 @@
 
 import logging
 import sys
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Literal
 
 import structlog
+
+_muted_events: list[tuple[str, ...]] = []
+"""No context variable, since that would not reach the callbacks that a thread schedules."""
 
 
 def configure_logging(level: str, form: Literal["text", "json"]) -> None:
@@ -30,12 +34,17 @@ def configure_logging(level: str, form: Literal["text", "json"]) -> None:
     )
 
 
-def mute_events(*events: str) -> AbstractContextManager[None]:
-    """Leave some events out of the log during a block, also in the tasks that it starts."""
-    return structlog.contextvars.bound_contextvars(muted_events=events)
+@contextmanager
+def mute_events(*events: str) -> Iterator[None]:
+    """Leave some events out of the whole process's log during a block."""
+    _muted_events.append(events)
+    try:
+        yield
+    finally:
+        _muted_events.remove(events)
 
 
 def _drop_muted_event(_logger: object, _level: str, fields: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    if fields["event"] in fields.pop("muted_events", ()):
+    if any(fields["event"] in events for events in _muted_events):
         raise structlog.DropEvent
     return fields
