@@ -36,6 +36,7 @@ WITHOUT_EFFECT = {
     "Placement.architectures": "is derived from the image, which Kubernetes does not schedule by",
     "HttpPolicy.original_hosts": "only redirects and forward authentication use it, and those are noted",
     "HttpRoute.source_host": "only pairs the route of a copy with that of its original",
+    "HttpRoute.is_path_private": "only hides the path in swarmlet's own views",
     "TaskTemplate.salt": "is part of the revision",
     "TaskTemplate.linked_revisions": "is part of the revision",
     "TaskTemplate.lease_s": "Kubernetes has no leases for pods",

@@ -233,6 +233,8 @@ async def test_plan_of_a_real_stack_is_correct(api: TestClient[Any, Any], tmp_pa
         assert f" {service.replicas if name in placed else 0}/{service.replicas} " in line
         assert service.template.image.replace(f"@{UNBUILT_DIGEST}", " (to be built)") in line
         assert line.endswith("+node1") is (name in placed)
+    if path.stem == "postgresql-pgadmin":  # its passwords are variables, which are empty here
+        assert lines.pop().startswith("risk opens-access:real.pgadmin ")
     message = f"real: services: {len(declared)} to add; tasks: {len(plan['tasks'])} created"
     assert lines[-1] == (message if placed == declared else f"{message}; it would not converge to the desired state")
     assert UNBUILT_DIGEST not in table.stdout
