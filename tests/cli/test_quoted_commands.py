@@ -103,6 +103,8 @@ def markdown_code(path: Path) -> Iterator[str]:
 
 def quoted_commands(place: str) -> Iterator[tuple[Path, list[str]]]:
     for path in sorted(ROOT.glob(place)):
+        if path == ROOT / "swarmlet/migrations/v1/state_obstacles.py":
+            continue  # it quotes version 1, and its own tests check that
         if path.suffix == ".py":
             texts = list(python_strings(path))
         elif path.suffix == ".md":

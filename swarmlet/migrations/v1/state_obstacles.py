@@ -32,7 +32,7 @@ def find_removed_features(objects: PlainObjects) -> Iterator[str]:
         if pool["provider"] in REMOVED_PROVIDERS:
             yield (
                 f"The pool {name} uses the provider {pool['provider']}, which this version lacks. "
-                f"Remove it with 'swarmlet pool rm {name}'."
+                f"Remove it with 'swarmlet machine pool rm {name}'."
             )
     for stack, source in objects[GIT_SOURCES].items():
         if source["options"].get("redeploy_interval_s"):

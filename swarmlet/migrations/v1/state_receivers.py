@@ -9,6 +9,8 @@ from swarmlet.migrations.v1.state_objects import Plain, PlainObjects, blame, sel
 from swarmlet.model.alerts import RECEIVERS, ReceiverAddress, ReceiverKind
 from swarmlet.model.frozen import encode
 
+SMTP_PORTS = {"ssl": 465, "starttls": 587, "insecure": 25}
+
 
 def convert_receivers(objects: PlainObjects, keys: ConversionKeys) -> None:
     """Convert the receivers of removed kinds. One whose key is lost must be set again, as before."""
@@ -45,14 +47,15 @@ def _format_ntfy_url(old: Plain) -> str:
 def _format_mail_url(old: Plain) -> str:
     url = urlsplit(old["url"])
     if url.scheme == "smtps":
-        scheme, mode, default_port = "mailtos", "ssl", 465
+        mode = "ssl"
     elif old.get("plaintext"):
-        scheme, mode, default_port = "mailto", "insecure", 25
+        mode = "insecure"
     else:
-        scheme, mode, default_port = "mailtos", "starttls", 587
+        mode = "starttls"
+    scheme = "mailto" if mode == "insecure" else "mailtos"
     # With `smtp`, Apprise applies none of its defaults for well-known providers.
     parameters = {"smtp": url.hostname, "mode": mode, "from": old["sender"], "to": ",".join(old["to"])}
-    server = url.netloc if url.port else f"{url.netloc}:{default_port}"
+    server = url.netloc if url.port else f"{url.netloc}:{SMTP_PORTS[mode]}"
     return f"{scheme}://{_format_login(old)}{server}?{urlencode(parameters, quote_via=quote)}"
 
 

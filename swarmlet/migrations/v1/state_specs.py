@@ -17,7 +17,7 @@ from swarmlet.migrations.v1.state_sources import DeclaredServices
 from swarmlet.model.alerts import INCIDENTS
 from swarmlet.model.encrypted_fields import convert_sensitive_texts, is_encrypted_text, list_encrypted_texts
 from swarmlet.model.frozen import FrozenModel
-from swarmlet.model.ids import ServiceId, StackName, service_id, stack_of
+from swarmlet.model.ids import RevisionHash, ServiceId, StackName, service_id, stack_of
 from swarmlet.model.images import is_pushed
 from swarmlet.model.mount_options import convert_option_values, identify_share
 from swarmlet.model.objects import ASLEEP, SERVICES, TASKS
@@ -112,9 +112,9 @@ def _convert_job_policy(policy: Plain) -> None:
 
 def _convert_templates(
     holders: list[tuple[ServiceId, Plain]], keys: ConversionKeys, declared: DeclaredServices
-) -> dict[tuple[str, str], str]:
+) -> dict[tuple[str, str], RevisionHash]:
     """Convert the `template` of each holder, and return the new revision hashes by service and old hash."""
-    revisions: dict[tuple[str, str], str] = {}
+    revisions: dict[tuple[str, str], RevisionHash] = {}
     converted = []
     for service, holder in holders:
         with blame(SERVICES + service):
@@ -188,7 +188,7 @@ def _sort_mappings(plain: Plain, *names: str) -> Plain:
     return {name: dict(sorted(value.items())) if name in names else value for name, value in plain.items()}
 
 
-def _replace_revisions(objects: PlainObjects, revisions: dict[tuple[str, str], str]) -> None:
+def _replace_revisions(objects: PlainObjects, revisions: dict[tuple[str, str], RevisionHash]) -> None:
     """Replace each old hash. One whose template is gone stays, since it is only compared with others."""
 
     def replace(service: str, holder: Plain, field: str) -> None:

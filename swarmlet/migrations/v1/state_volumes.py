@@ -168,9 +168,11 @@ def _keep_longest_retention(objects: PlainObjects, stack: str) -> None:
             options += service["spec"].get("volume_options", {}).values()
     backed_up = [volume_options for volume_options in options if "backup" in volume_options]
     retentions = [dict(_get_retention(volume_options)) for volume_options in backed_up]
+    longest: dict[str, int] = {}
+    for retention in retentions:
+        longest = {rule: max(count, longest.get(rule, 0)) for rule, count in retention.items()}
     for volume_options in backed_up:
         if "keep" in volume_options["backup"]:
-            longest = {rule: max(retention[rule] for retention in retentions) for rule in Retention.model_fields}
             volume_options["backup"]["keep"] = longest
 
 

@@ -1,5 +1,7 @@
 """The conversion of version 1's cluster state keeps the meaning of each kind of object, or refuses."""
 
+import inspect
+import re
 from typing import Any
 
 import msgpack
@@ -11,6 +13,7 @@ from swarmlet.features.backups.keys import decrypt_access
 from swarmlet.features.git.core.planning import SourcePlanner
 from swarmlet.features.git.core.remotes import RemoteState
 from swarmlet.features.volumes.protection.records import list_sets
+from swarmlet.migrations.v1 import state_obstacles
 from swarmlet.migrations.v1.state import (
     StateNotConvertible,
     convert_state,
@@ -26,7 +29,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.workloads.encryption.sources import decrypt_source
 from swarmlet.workloads.encryption.variables import decrypt_variables
 from swarmlet.workloads.stack_isolation import collect_specs, impose_restrictions
-from tests.migrations.v1.old_states import OldState
+from tests.migrations.v1.old_states import RECORDING, OldState
 
 SHOP = StackName("shop")
 COPY = StackName("wiki-copy")
@@ -93,6 +96,15 @@ def test_a_removed_feature_is_refused(old: OldState, key: str, fields: dict[str,
     assert advice in obstacle
     with pytest.raises(StateNotConvertible, match=advice):
         convert_state(old.store, old.vault, old.state_keys)
+
+
+def test_the_advice_quotes_commands_of_version_1() -> None:
+    rows = (RECORDING / "surface.tsv").read_text().splitlines()
+    commands = tuple(row.removeprefix("command\t") for row in rows if row.startswith("command\t"))
+
+    quoted_commands = re.findall(r"'swarmlet ([^']+)'", inspect.getsource(state_obstacles))
+
+    assert quoted_commands and [quoted for quoted in quoted_commands if not quoted.startswith(commands)] == []
 
 
 @pytest.mark.parametrize("key", ["volumes/shop_data", "services/shop.web", "stacks/shop", "credentials/ada"])
