@@ -42,8 +42,11 @@ async def migrate(config: Config, stop: asyncio.Event) -> None:
             await asyncio.to_thread(upgrade.request_revert)
             log.error("migration_abandoned", version=COMMIT)
             await stop.wait()  # the guard restarts the agent
+        if result.outcome is not Outcome.CONVERTED:
+            continue
+
         # The agent may have stopped before its snapshot has reached the disk.
-        elif result.outcome and await asyncio.to_thread(directory.has_snapshot_from, config, result.converted_index):
+        if await asyncio.to_thread(directory.has_snapshot_from, config, result.converted_index):
             await asyncio.to_thread(directory.finish, config)
             log.info("migration_finished", version=COMMIT)
             return
