@@ -301,6 +301,8 @@ class ComposeInputs:
     """The file type (file, directory, missing, …) of each relative path that a service mounts."""
     bundles: Mapping[str, Bundle] = field(default_factory=dict, repr=False)
     """The client's description of the content that it uploads for each relative path, by `BundleRequest.key`."""
+    mounted_fingerprints: frozenset[str] = frozenset()
+    """The fingerprints of the relative paths that the stack now mounts read-only."""
     profiles: frozenset[str] = frozenset()
     """The active Compose profiles."""
     folder: str = ""

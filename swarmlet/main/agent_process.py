@@ -122,6 +122,7 @@ async def _run(config: Config, features: Sequence[AgentParts]) -> None:
         await migrate(config, stop)
         if stop.is_set():
             return
+        config = await asyncio.to_thread(config.reload)
     await asyncio.to_thread(bootstrap_if_needed, config)
     await join_if_needed(config, stop)
     while not stop.is_set():

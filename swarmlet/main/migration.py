@@ -18,8 +18,10 @@ from swarmlet.api.schema import Problem
 from swarmlet.features.machines.upgrade.joint_restart import GuardedUpgrade
 from swarmlet.migrations import directory
 from swarmlet.migrations.component import MigrationComponent, Outcome
+from swarmlet.migrations.leases import LeaseComponent
 from swarmlet.migrations.v1 import COMMIT
 from swarmlet.migrations.v1.data_plane import keep_serving
+from swarmlet.migrations.v1.loopback_servers import find_loopback_addresses
 from swarmlet.node.config import Config, load_secrets
 
 log = structlog.get_logger()
@@ -47,7 +49,8 @@ async def migrate(config: Config, stop: asyncio.Event) -> None:
 
         # The agent may have stopped before its snapshot has reached the disk.
         if await asyncio.to_thread(directory.has_snapshot_from, config, result.converted_index):
-            await asyncio.to_thread(directory.finish, config)
+            loopback_servers = await find_loopback_addresses(result.server_urls)
+            await asyncio.to_thread(directory.finish, config, loopback_servers)
             log.info("migration_finished", version=COMMIT)
             return
 
@@ -71,7 +74,7 @@ async def _run_core(config: Config, upgrade: GuardedUpgrade | None, stop: asynci
     routes = Routes()
     routes.setup(lambda app: app.middlewares.insert(0, refuse))
     token = await asyncio.to_thread(load_secrets, config)
-    async with Agent.open(config, token, [AgentParts([routes], [build_component])]) as agent:
+    async with Agent.open(config, token, [AgentParts([routes], [build_component, LeaseComponent])]) as agent:
         component = agent.context.get(MigrationComponent)
         agent.duty_runners.clear()  # nothing may change the state that is being converted
         await run_with_background(agent.run(ended), end_at_stop(), keep_serving(config.data_dir))

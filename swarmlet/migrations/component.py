@@ -26,6 +26,7 @@ from swarmlet.cluster.store.limits import TransactionRefused
 from swarmlet.errors import SwarmletError
 from swarmlet.migrations import plan
 from swarmlet.migrations.v1 import COMMIT, state
+from swarmlet.migrations.v1.loopback_servers import list_urls
 from swarmlet.model.observed import Liveness
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.releases.upgrades import UPGRADE_KEY
@@ -73,6 +74,8 @@ class MigrationComponent(AgentComponent):
         self.activity = "it waits for a majority of the voters"
         self.converted_index = 0
         """A log index at which the state is converted."""
+        self.server_urls: list[str] = []
+        """The servers that the converted state names."""
         self._cluster = cluster
         self._consensus = cluster.consensus
         self._way_back = way_back
@@ -101,6 +104,7 @@ class MigrationComponent(AgentComponent):
             return None
         if not state.is_version_1(consensus.store):
             await self._take_snapshot()
+            self.server_urls = list(list_urls(self._cluster.state, self._cluster.vault))
             return Outcome.CONVERTED
         if self._way_back is not None and self._way_back.is_taken(self._cluster.state):
             return Outcome.ABANDONED

@@ -9,6 +9,8 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
+import structlog
+
 from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import open_atomic_replacement, sync_directory
 from swarmlet.cluster.raft.storage import DataDirectory
@@ -18,10 +20,13 @@ from swarmlet.errors import SwarmletError
 from swarmlet.migrations import plan
 from swarmlet.migrations.v1 import COMMIT, host
 from swarmlet.migrations.v1 import config as old_config
+from swarmlet.model.ids import Address
 from swarmlet.node.config import Config, ConfigError
 from swarmlet.node.config.loader import ConfigFile
 
 ORIGINALS = "before-migration"
+
+log = structlog.get_logger()
 
 
 class MigrationRefused(SwarmletError):
@@ -77,7 +82,7 @@ def has_snapshot_from(config: Config, index: int) -> bool:
 def begin(config: Config) -> None:
     """Save the originals, and convert the files that the agent's core needs to start."""
     text = _read_config_text(config)
-    if old_config.convert_config(text) != text and not os.access(config.file.resolve().parent, os.W_OK):
+    if old_config.convert_config(text) != text and not _can_replace_config(config):
         raise MigrationRefused([f"{config.file} has keys of that version, and cannot be written: make it writable."])
 
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
@@ -100,18 +105,29 @@ def abandon(config: Config) -> None:
         _delete_originals(directory.path)
 
 
-def finish(config: Config) -> None:
+def finish(config: Config, loopback_servers: Sequence[Address]) -> None:
     """Convert the other files, once this node's log begins with the converted state."""
+    from swarmlet.migrations.v1.loopback_servers import allow_in_config
+
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         host.finish(config)
         text = _read_config_text(config)
-        if (converted := old_config.convert_config(text)) != text:
+        converted = allow_in_config(old_config.convert_config(text), loopback_servers)
+        if converted != text and _can_replace_config(config):
             _replace_config(config.file.resolve(), converted)
+        elif converted != text:
+            # `begin` has refused a file that the agent could not read afterwards, and it is too late to refuse now.
+            addresses = list(map(str, loopback_servers))
+            log.error("config_not_writable", file=str(config.file), fix=f"set outbound.allow to {addresses}")
         _delete_originals(directory.path)
 
 
 def _read_config_text(config: Config) -> str:
     return ConfigFile.read(config.file).text
+
+
+def _can_replace_config(config: Config) -> bool:
+    return os.access(config.file.resolve().parent, os.W_OK)
 
 
 def _replace_config(path: Path, text: str) -> None:

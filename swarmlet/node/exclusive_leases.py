@@ -9,6 +9,8 @@
 
 import asyncio
 import time
+from collections.abc import Mapping
+from typing import Protocol
 
 import structlog
 
@@ -22,8 +24,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.exclusive import KILL_S, LEASE_S, RENEW_TIMEOUT_S, RENEWALS_PER_LEASE, ExclusiveTaskLeases
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
-from swarmlet.model.observed import Phase
-from swarmlet.node.loop import NodeReconciler
+from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.node.runtime.interface import Runtime
 from swarmlet.node.runtime.lease_files import LeaseFiles, boot_clock_s
 from swarmlet.workloads.controllers.services.lease_table import LeaseTable
@@ -36,11 +37,21 @@ RETRY_PAUSE_S = 0.25
 log = structlog.get_logger()
 
 
+class LeasedTasks(Protocol):
+    """The part of the node loop that deals with leases."""
+
+    def statuses(self) -> Mapping[TaskId, TaskStatus]:
+        """Return the status of each local task."""
+
+    def extend_lease(self, task: TaskId, duration_s: float) -> None:
+        """Let a task run for that much longer."""
+
+
 class ExclusiveLeases:
     """Renews this node's leases for exclusive tasks and, on the leader, grants them."""
 
     def __init__(
-        self, consensus: Consensus, network: PeerNetwork, node_loop: NodeReconciler, runtime: Runtime, files: LeaseFiles
+        self, consensus: Consensus, network: PeerNetwork, node_loop: LeasedTasks, runtime: Runtime, files: LeaseFiles
     ) -> None:
         self._consensus = consensus
         self._node_loop = node_loop
@@ -59,7 +70,7 @@ class ExclusiveLeases:
         for task, expires_at in self._lease_files.all().items():
             self._node_loop.extend_lease(task, expires_at - now)
 
-    async def run(self) -> None:
+    async def run(self, *, removes_stale_files: bool = True) -> None:
         """Renew leases and remove stale lease files until cancelled."""
         previous_task_ids: frozenset[TaskId] = frozenset()
         may_have_stale_files = True
@@ -80,7 +91,7 @@ class ExclusiveLeases:
                 if ended_task_ids:
                     may_have_stale_files = True
                 # The removal may need the leader too, so it is not tried after a failed renewal.
-                if has_renewed and may_have_stale_files:
+                if removes_stale_files and has_renewed and may_have_stale_files:
                     are_removed = await self._remove_stale_leases()
                     may_have_stale_files = not are_removed
                 previous_task_ids = task_ids

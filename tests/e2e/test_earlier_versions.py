@@ -9,6 +9,8 @@ import pytest
 from lab import earlier
 from lab.cluster import Agent, ApiFailure, Cluster, cluster, eventually
 from lab.release import PRESENT
+from swarmlet.migrations.component import NODE_WAIT_S
+from swarmlet.model.exclusive import LEASE_S
 from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 
 pytestmark = pytest.mark.cluster
@@ -22,7 +24,13 @@ STACK = {
             "command": ["sleep", "100000"],
             "environment": {"PASSWORD": "${PASSWORD}"},
             "deploy": {"mode": "global"},
-        }
+        },
+        "only": {
+            "image": "swarmlet-demo:latest",
+            "command": ["sleep", "100001"],
+            "deploy": {"placement": {"constraints": ["node.hostname == node2"]}},
+            "x-swarmlet": {"exclusive": True},
+        },
     }
 }
 
@@ -60,7 +68,7 @@ def check_upgraded(lab: Cluster, tasks: list[tuple[str, int]]) -> None:
     eventually("the level rises", lambda: first.get("/v1/status")["feature_level"] == SUPPORTED_LEVEL, WITHIN_S)
     eventually("the same tasks are ready", lambda: list_tasks(first) == tasks, WITHIN_S)
     assert "nothing changed" in deploy(first, lab.workspace.path)
-    assert list_tasks(first) == tasks and len(tasks) == len(lab.agents)
+    assert list_tasks(first) == tasks and len(tasks) == len(lab.agents) + 1
     for voter in lab.agents[:3]:
         assert voter.cli("secret", "reveal", "pin").stdout == "hush"
     for agent in lab.agents:
@@ -108,6 +116,23 @@ def test_the_migration_waits_for_every_old_agent_and_keeps_their_writes(lab: Clu
     check_upgraded(lab, tasks)
     assert lagging.cli("secret", "reveal", "late").stdout == "written"
     assert not [agent.name for agent in lab.agents if (agent.data_directory / "before-migration").exists()]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("commit", [FIRST])
+def test_an_exclusive_task_outlasts_the_wait_for_a_node_that_is_down(lab: Cluster) -> None:
+    assert NODE_WAIT_S > LEASE_S
+    tasks = list_tasks(lab.agents[0])
+    *voters, worker = lab.agents
+    for agent in lab.agents:
+        agent.stop()
+
+    for agent in voters:
+        start_present(lab, agent)
+    eventually("the voters have migrated", lambda: voters[0].get("/v1/status")["leader"], WITHIN_S + NODE_WAIT_S)
+    start_present(lab, worker)
+
+    check_upgraded(lab, tasks)
 
 
 def create_late_secret(agent: Agent) -> bool:

@@ -70,15 +70,11 @@ class RelativePaths:
         self._file_types = {path: context.inputs.paths.get(path) for path in uses}
         """The file type that the client found at each path, or None if the client did not report it."""
 
-        # A path becomes a volume ("data") if a service writes to it, or if it is a subdirectory of such a path in which
-        # other services expect to see the written files.
-        written_paths = [path for path in uses if self._is_written(path, uses[path])]
-        data_paths = set(written_paths)
-        for path in uses:
-            is_inside_data = any(_is_below(path, outer) for outer in written_paths)
-            if is_inside_data and self._may_be_data(path, uses[path]):
-                data_paths.add(path)
-        self._data_directories = sorted(data_paths)
+        # Directories below /etc are data too: entry points render templates there, and programs save settings.
+        self._data_directories = self._find_data_directories(unwritten_targets=INIT_SCRIPTS_PATTERN)
+        without_configuration = self._find_data_directories(unwritten_targets=CONFIG_TARGET_PATTERN)
+        if without_configuration != self._data_directories and self._is_deployed_with(without_configuration):
+            self._data_directories = without_configuration
 
     def resolve(self, service: str, mounts: Mapping[str, ParsedMount]) -> ResolvedMounts:
         """Replace a service's relative mounts, recording an error for each that cannot be sent."""
@@ -102,13 +98,38 @@ class RelativePaths:
                         resolved.mounts[inner_target] = self._mount_volume(service, parsed, inner, inner_target)
         return resolved
 
-    def _is_written(self, path: str, uses: list[ParsedMount]) -> bool:
+    def _find_data_directories(self, unwritten_targets: re.Pattern[str]) -> list[str]:
+        """Return the paths that a service writes to, and those inside them in which others expect the written files."""
+        uses = self._mounts_by_path
+        written_paths = [path for path in uses if self._is_written(path, uses[path], unwritten_targets)]
+        data_paths = set(written_paths)
+        for path in uses:
+            is_inside_data = any(_is_below(path, outer) for outer in written_paths)
+            if is_inside_data and self._may_be_data(path, uses[path]):
+                data_paths.add(path)
+        return sorted(data_paths)
+
+    def _is_deployed_with(self, data_directories: list[str]) -> bool:
+        """Return whether a directory that these lack is mounted read-only as format version 1 has sent it.
+
+        Only the agent can tell. A client describes each bundle that is looked up, so all of them are, in either case.
+        """
+        inputs = self._context.inputs
+        is_deployed = False
+        for path in self._mounts_by_path:
+            inner_paths = tuple(inner for inner in data_directories if _is_below(inner, path))
+            bundle = inputs.bundles.get(BundleRequest(path, path in data_directories, inner_paths).key, Bundle())
+            if path in self._data_directories and path not in data_directories:
+                # The description in a source that version 1 has stored has only one fingerprint.
+                is_deployed |= (bundle.first_fingerprint or bundle.fingerprint) in inputs.mounted_fingerprints
+        return is_deployed
+
+    def _is_written(self, path: str, uses: list[ParsedMount], unwritten_targets: re.Pattern[str]) -> bool:
         """Return whether a path is a directory that some service is expected to write to."""
         writers = [use for use in uses if not use.mount.read_only]
         kind = self._file_types[path]
         if kind is PathKind.DIRECTORY:
-            # This includes directories below /etc: entry points render templates there, and programs save settings.
-            return any(use.is_declared_writable or not INIT_SCRIPTS_PATTERN.match(use.mount.target) for use in writers)
+            return any(use.is_declared_writable or not unwritten_targets.match(use.mount.target) for use in writers)
         if kind is PathKind.EMPTY_DIRECTORY:
             return bool(writers)
         # A missing path counts only if the mount would create it as a directory.

@@ -31,6 +31,10 @@ class Config(ConfigValues):
             raise config.error(*violation)
         return config
 
+    def reload(self) -> Self:
+        """Read the file again, with the same overrides. Raises `ConfigError`."""
+        return self.load(self.file, self._source.settings)
+
     def with_overrides(self, settings: Sequence[str]) -> Self:
         """Return the configuration of the same file with other `KEY=VALUE` overrides. Raises `ConfigError`."""
         return self.parse(ConfigFile(self._source.file, self._source.text, tuple(settings)))

@@ -32,7 +32,7 @@ services:
     image: swarmlet-demo:latest
     scale: 0
     sysctls: {net.ipv4.tcp_syncookies: 0}
-    volumes: ["./site:/site:ro", "./uploads:/uploads", "data:/data"]
+    volumes: ["./site:/site:ro", "./uploads:/uploads", "./uploads/conf:/etc/web", "data:/data"]
     x-swarmlet: {ingress: {host: shop.example, port: 8080, basic_auth: {ada: "$$2y$$05$$HASH"}}}
 volumes: {data: {}}
 secrets: {pin: {file: pin}}
@@ -64,7 +64,7 @@ def upgraded() -> Iterator[Upgraded]:
         earlier.start_cluster(lab, COMMIT)
         (agent,) = lab.agents
         file = lab.workspace.path / "shop/compose.yaml"
-        for name in ("site/index.html", "uploads/logo.png", "pin"):
+        for name in ("site/index.html", "uploads/logo.png", "uploads/conf/web.conf", "pin"):
             (file.parent / name).parent.mkdir(parents=True, exist_ok=True)
             (file.parent / name).write_text(name)
         agent.request("PATCH", "/v1/stacks/shop/env", {"values": {"WORD": "kept"}})
@@ -88,6 +88,15 @@ def test_the_history_has_its_outcomes(upgraded: Upgraded) -> None:
     history = read_history(upgraded.agent)
 
     assert [history[number]["status"] for number in (1, 2, 3, 4)] == ["healthy", "healthy", "rolled back", "healthy"]
+
+
+def test_the_stored_files_deploy_without_the_project(upgraded: Upgraded) -> None:
+    source = upgraded.agent.get("/v1/stacks/shop/source?reveal=1")
+
+    edit = {"compose": source["files"]["compose.yaml"].replace("exit 3", "sleep 9002"), "edits": source["version"]}
+    upgraded.agent.request("PUT", "/v1/stacks/shop", edit)
+
+    assert list_revisions(upgraded.agent) == upgraded.revisions
 
 
 def test_an_unchanged_project_replaces_no_task_and_raises_no_risk(upgraded: Upgraded) -> None:

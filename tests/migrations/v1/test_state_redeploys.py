@@ -3,11 +3,14 @@
 import inspect
 import json
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from swarmlet.cluster.store.store import Store
+from swarmlet.compose import parse_stack
+from swarmlet.features.projects.commands.compose_files import read_compose_files
 from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.bundles import BundleRequest
 from swarmlet.model.ids import ServiceId, StackName
@@ -137,3 +140,21 @@ def test_a_directory_matches_the_version_that_was_stored_of_it(tmp_path: Path) -
     assert matches() == [True, True]
     (tmp_path / "site/pages/index.html").write_text("hallo")
     assert matches() == [False, False]
+
+
+def test_a_directory_below_etc_stays_read_only_until_its_files_change(tmp_path: Path) -> None:
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/web.conf").write_text("one")
+    (tmp_path / "compose.yaml").write_text("services: {web: {image: app, volumes: ['./site:/etc/web']}}")
+    old_fingerprint, _ = run_old_code(OLD_FINGERPRINT, tmp_path).decode().split()
+    present_fingerprint = ProjectPaths(tmp_path).describe(BundleRequest("./site", is_seed=False).key).fingerprint
+
+    def is_volume(mounted: str | None) -> bool:
+        sent = read_compose_files([tmp_path / "compose.yaml"], stack="shop").given
+        inputs = replace(sent, bundles=dict(sent.bundles), mounted_fingerprints=frozenset({mounted or ""}))
+        return bool(parse_stack("shop", inputs).services["web"].template.mounts)
+
+    assert not is_volume(old_fingerprint)
+    assert is_volume(None) and is_volume(present_fingerprint)
+    (tmp_path / "site/web.conf").write_text("two")
+    assert is_volume(old_fingerprint)

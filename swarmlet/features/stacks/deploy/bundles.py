@@ -26,6 +26,7 @@ from swarmlet.features.stacks.deploy.removed_files import (
     read_index,
 )
 from swarmlet.model.bundles import Bundle, BundleIndex, PathKind, bundle_repository
+from swarmlet.model.ids import StackName
 from swarmlet.model.images import ImageManifest
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.secrets import Secret, SecretKind, SecretValue
@@ -33,6 +34,7 @@ from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
+from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.seeds import find_desired_seed, list_bundle_versions
 
 if TYPE_CHECKING:
@@ -271,6 +273,17 @@ class BundleWrites:
 
     def _count_files(self, value: SecretValue | None) -> int:
         return value.bundle.file_count if value and value.bundle else 0
+
+
+def list_mounted_fingerprints(state: ClusterState, vault: Vault, stack: StackName) -> frozenset[str]:
+    """Return the `ComposeInputs.mounted_fingerprints` of a stack."""
+    fingerprints = set()
+    for stored in services_of_stack(state, stack).values():
+        for file in stored.value.spec.template.files:
+            version = list_bundle_versions(state, file.source).get(file.value)
+            if version and version.bundle and not vault.is_data_key_missing(state, version.value_key):
+                fingerprints.add(read_fingerprint(vault.load_envelope(state, version)))
+    return frozenset(fingerprints)
 
 
 def _index_seed_writers(parsed: "ParsedStack") -> dict[str, tuple[str, str]]:

@@ -21,7 +21,13 @@ if TYPE_CHECKING:
 
 
 async def collect_files(
-    caller: str, stack: str, request: DeployRequest, secrets: Mapping[str, SecretEnvelope], proxy: str
+    caller: str,
+    stack: str,
+    request: DeployRequest,
+    secrets: Mapping[str, SecretEnvelope],
+    *,
+    proxy: str,
+    mounted_fingerprints: frozenset[str],
 ) -> "UntrustedFiles":
     """Return the parser's input for a request."""
     # Imported here to save memory on agents that never receive a deploy.
@@ -40,6 +46,7 @@ async def collect_files(
         owners=request.owners,
         paths=request.paths,
         bundles=request.bundles,
+        mounted_fingerprints=mounted_fingerprints,
         profiles=frozenset(request.profiles),
         folder=request.folder,
         built=request.built,

@@ -34,7 +34,7 @@ from swarmlet.features.ingress.certificates.imports import CertificateImporter, 
 from swarmlet.features.secrets.changes import SecretWrites, encrypt_stack_files
 from swarmlet.features.stacks.deploy.access import find_lost_protection, find_unread_rules, keep_host_modes
 from swarmlet.features.stacks.deploy.adopted_paths import build_adoption_marks, omit_old_copies, select_sent_paths
-from swarmlet.features.stacks.deploy.bundles import BundleWrites
+from swarmlet.features.stacks.deploy.bundles import BundleWrites, list_mounted_fingerprints
 from swarmlet.features.stacks.deploy.compose_files import add_source_locations, collect_files, parse_files
 from swarmlet.features.stacks.deploy.conversions import ConversionPlan, plan_conversions
 from swarmlet.features.stacks.deploy.displacement import choose_recorded_place, find_displaced_services
@@ -191,12 +191,14 @@ class StackUpdate:
 
         context = agent.admission_context().without_foreign_ports(request.vacated_ports)
         proxy = find_http_port_owner(agent.consensus.replica.state, context, ignored_stack=stack)
-        files = await collect_files(principal.name, stack, request_with_variables, {**kept, **secrets}, proxy)
+        mounted = list_mounted_fingerprints(agent.consensus.replica.state, agent.vault, stack)
+        collect = partial(collect_files, principal.name, stack, proxy=proxy, mounted_fingerprints=mounted)
+        files = await collect(request_with_variables, {**kept, **secrets})
         parsed, certificates = await parse_files(files)
         # A secret that the edit takes from another file or variable must not keep its old value, so parse again.
         if redeclared := find_redeclared(origins, parsed):
             kept = {id_: envelope for id_, envelope in kept.items() if id_ not in redeclared}
-            files = await collect_files(principal.name, stack, request_with_variables, {**kept, **secrets}, proxy)
+            files = await collect(request_with_variables, {**kept, **secrets})
             parsed, certificates = await parse_files(files)
         if stack in agent.consensus.replica.state.clones:
             certificates = ()  # they are for the parent's hosts
