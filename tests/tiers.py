@@ -65,7 +65,7 @@ AREAS = {
     "cluster": "addresses formation gossip identity internet join machines nat recovery stolen_node wide_area",
     "compose": "applications compose docker_parity",
     "dataplane": "datagrams distance egress ingress ipv6 isolation mtu names names_quorum ports reach traffic",
-    "migrations": "earlier_servers earlier_versions interrupted_migrations",
+    "migrations": "earlier_servers earlier_versions interrupted_migrations upgrade_reports",
     "main": "run setup_command",
     "network": "distance egress isolation names names_quorum ports reach vip",
     "node": "boot containers damaged_node devices disks faults kept_containers pods power_cuts power_loss processes",

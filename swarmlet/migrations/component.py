@@ -17,6 +17,7 @@ import structlog
 from typing_extensions import override
 
 from swarmlet._util.supervision import Loop
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.cluster.pki.text_keys import decrypt_state_keys
@@ -85,6 +86,20 @@ class MigrationComponent(AgentComponent):
     @override
     def critical_loops(self) -> list[Loop]:
         return [self._run]
+
+    @override
+    def loops(self) -> list[Loop]:
+        return [self._follow_trust]
+
+    async def _follow_trust(self) -> None:
+        """Apply renewed certificates and changes of the trusted nodes, without which this node may find no leader."""
+        cluster = self._cluster
+        with subscribe_to_signals(cluster.trust.changed) as changed:
+            while True:
+                changed.clear()
+                cluster.credentials.renew(cluster.trust.bundle)
+                cluster.applied_trust.refresh()
+                await changed.wait()
 
     async def _run(self) -> None:
         while self.outcome is None:

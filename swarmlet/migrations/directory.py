@@ -7,6 +7,7 @@ copy of the Raft log and of each file that is converted before the cluster has d
 import os
 import shutil
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import structlog
@@ -110,6 +111,7 @@ def finish(config: Config, loopback_servers: Sequence[Address]) -> None:
     from swarmlet.migrations.v1.loopback_servers import allow_in_config
 
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        directory.lock_out_earlier_releases()
         host.finish(config)
         text = _read_config_text(config)
         converted = allow_in_config(old_config.convert_config(text), loopback_servers)
@@ -131,9 +133,11 @@ def _can_replace_config(config: Config) -> bool:
 
 
 def _replace_config(path: Path, text: str) -> None:
-    mode = path.stat().st_mode
+    status = path.stat()
     with open_atomic_replacement(path, path.with_name(f".{path.name}.new")) as file:
-        os.fchmod(file.fileno(), mode)
+        with suppress(PermissionError):  # an agent without root cannot give a file away
+            os.fchown(file.fileno(), status.st_uid, status.st_gid)
+        os.fchmod(file.fileno(), status.st_mode)
         file.write(text.encode())
 
 

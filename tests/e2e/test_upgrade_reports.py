@@ -1,6 +1,7 @@
 """Failed upgrades that users of other orchestrators have reported, repeated with real agents of version 1."""
 
 import json
+import os
 import shutil
 import stat
 from collections.abc import Iterator, Sequence
@@ -9,8 +10,10 @@ from contextlib import contextmanager
 import pytest
 
 from lab import disk, earlier
-from lab.cluster import Agent, Cluster, cluster, eventually
+from lab.cluster import Agent, ApiFailure, Cluster, cluster, eventually
 from lab.release import PRESENT, Release
+from soaking.machines import give_clock, set_clock
+from swarmlet.cluster.pki.authority import CERTIFICATE_LIFETIME_S
 from swarmlet.migrations.component import NODE_WAIT_S
 from swarmlet.migrations.directory import ORIGINALS
 from swarmlet.model.releases.versions import SUPPORTED_LEVEL
@@ -19,6 +22,7 @@ pytestmark = pytest.mark.full
 
 FIRST = earlier.COMMITS[0]
 WITHIN_S = 90.0
+NOBODY = 65534
 STACK = {
     "services": {
         "web": {
@@ -148,6 +152,52 @@ def test_a_migration_that_is_killed_again_and_again_ends_with_all_data(server: C
     check_migrated(server, tasks)
 
 
+def run_offline(agent: Agent, *argv: str) -> None:
+    """Run a command that works on a stopped agent's data directory."""
+    config = agent.release.configs / f"{agent.name}.toml"
+    agent.cli(*argv, "--config", str(config), *agent.settings([]))
+
+
+def test_a_cluster_whose_certificates_have_expired_is_recovered_by_the_new_version() -> None:
+    """https://github.com/moby/moby/issues/24132"""
+    with old_cluster(2, workers=1) as lab:
+        voter, worker = lab.agents
+        for agent in lab.agents:
+            agent.stop()
+            agent.host.power_off()
+            give_clock(agent)
+            set_clock(agent, round(2 * CERTIFICATE_LIFETIME_S))
+        voter.release = PRESENT
+
+        run_offline(voter, "cluster", "ca", "recover")
+
+        for agent in lab.agents:
+            start(lab, agent)
+        wait_migrated(voter)
+        wait_migrated(worker)
+        lab.wait_formed(WITHIN_S)
+        assert voter.cli("secret", "reveal", "pin").stdout == "hush"
+        lab.wait_converged("shop", WITHIN_S)
+
+
+def test_the_old_version_refuses_migrated_data_and_its_backup(server: Cluster) -> None:
+    """https://github.com/portainer/portainer/issues/12382, https://github.com/hashicorp/consul/issues/4674"""
+    (agent,) = server.agents
+    backup, key = server.workspace.path / "cluster.backup", server.workspace.path / "key"
+    agent.add_backup_recipient(key)
+    upgrade(server, [agent])
+    wait_migrated(agent)
+    agent.cli("cluster", "backup", "save", str(backup))
+    agent.stop()
+
+    assert "written by a newer version" in run_to_exit(server, agent, earlier.check_out(FIRST))
+
+    agent.host.power_off()
+    shutil.rmtree(agent.data_directory)
+    with pytest.raises(RuntimeError, match="written by a newer version"):
+        run_offline(agent, "cluster", "restore", str(backup), "--identity", str(key))
+
+
 @contextmanager
 def migrated_with_spare_host() -> Iterator[Cluster]:
     """Yield a migrated server, and an empty host with a join token of version 1."""
@@ -178,6 +228,7 @@ def link_config(lab: Cluster) -> Release:
     target = lab.workspace.path / "managed.toml"
     target.write_text((PRESENT.configs / "node1.toml").read_text() + "\n[proxy]\n# Ours.\nunencrypted_networks = []\n")
     target.chmod(0o640)
+    os.chown(target, NOBODY, NOBODY)
     configs = lab.workspace.path / "configs"
     configs.mkdir()
     (configs / "node1.toml").symlink_to(target)
@@ -195,6 +246,10 @@ def test_a_voter_that_was_down_during_the_migration_follows_later() -> None:
         first.cli("secret", "create", "late", "--command", "printf written")
         start(lab, absent, earlier.check_out(FIRST))
         eventually("it is reported", lambda: "node3 runs a version older" in str(first.get("/v1/status")), WITHIN_S)
+        eventually("it has a leader", lambda: absent.get("/v1/status")["leader"], WITHIN_S)
+
+        with pytest.raises(ApiFailure, match="too old"):
+            absent.request("PUT", "/v1/stacks/blog", {"compose": json.dumps(STACK), "variables": {}, "files": {}})
 
         upgrade(lab, [absent])
 
@@ -223,7 +278,7 @@ class TestMigratedServer:
 
         assert link.is_symlink()
         assert link.read_text().endswith("[proxy]\n# Ours.\n# unencrypted_networks = []\n")
-        assert stat.S_IMODE(link.stat().st_mode) == 0o640
+        assert (stat.S_IMODE(link.stat().st_mode), link.stat().st_uid, link.stat().st_gid) == (0o640, NOBODY, NOBODY)
 
     def test_the_ca_can_be_rotated_again(self, lab: Cluster) -> None:
         """https://github.com/k3s-io/k3s/issues/5139"""

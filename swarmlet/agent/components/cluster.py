@@ -31,6 +31,7 @@ from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus, ConsensusHooks
+from swarmlet.cluster.raft.core.durable import Membership
 from swarmlet.cluster.raft.state_guard import StateDivergenceGuard
 from swarmlet.cluster.raft.state_refresh import StateRefresh
 from swarmlet.cluster.raft.state_transfer import StateTransfer
@@ -42,6 +43,7 @@ from swarmlet.cluster.transport.listener import JoinHandler
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
+from swarmlet.model.releases.versions import FIRST_LEVEL, GUARDED_LEVEL
 from swarmlet.model.state import ClusterState
 from swarmlet.node.config import Config, advertised_address
 from swarmlet.node.config.live import LiveConfig
@@ -96,7 +98,7 @@ class ClusterComponent(AgentComponent):
         consensus_hooks = ConsensusHooks(
             on_follower_silent=self.membership.probe_now,
             round_trip_to=self.membership.response_time_s,
-            may_lead=self.applied_trust.may_lead,
+            may_lead=self._may_lead,
             encrypt_texts=partial(encrypt_texts, self.vault),
             load_text_keys=partial(StateKeyring.load, self.vault),
         )
@@ -128,6 +130,12 @@ class ClusterComponent(AgentComponent):
     def address_of(self, node: NodeId) -> Address | None:
         """Return a peer's address from gossip, or else the last one saved on disk."""
         return self.membership.address(node) or self.peers.address(node)
+
+    def _may_lead(self, node: NodeId, raft_members: Membership) -> bool:
+        """Return whether a node may lead, vote and write. One that has missed a migration would write old formats."""
+        if self.membership.find_level(node) == FIRST_LEVEL and self.state.active_feature_level >= GUARDED_LEVEL:
+            return False
+        return self.applied_trust.may_lead(node, raft_members)
 
     def _route_to(self, node: NodeId) -> Address | None:
         """Return the address at which this node can connect to a peer, which may differ from the advertised one."""
@@ -216,11 +224,15 @@ class ClusterComponent(AgentComponent):
         await self.membership.run()
 
     async def _follow_feature_level(self) -> None:
-        """Keep gossip informed of the feature level, the format version that all nodes understand."""
+        """Keep gossip and the data directory informed of the feature level, the formats that all nodes understand."""
+        is_locked_out = False
         with subscribe_to_signals(self.consensus.replica.changed) as changed:
             while True:
                 changed.clear()
                 self.membership.set_feature_level(self.state.active_feature_level)
+                if self.state.active_feature_level >= GUARDED_LEVEL and not is_locked_out:
+                    await asyncio.to_thread(self.data.lock_out_earlier_releases)
+                    is_locked_out = True
                 await changed.wait()
 
 

@@ -119,6 +119,11 @@ class Memberlist:
             self._observed = ObservedState(dict(self._nodes), dict(self._usage), dict(self._service_use_counts))
         return self._observed
 
+    def find_level(self, node: NodeId) -> int | None:
+        """Return the feature level that a node supports, or None if its records have not arrived."""
+        observed = self._nodes.get(node)
+        return observed.level if observed and observed.facts else None
+
     def members(self) -> Mapping[NodeId, Member]:
         """Return a live view of all known nodes, including this node and dead nodes."""
         return self._gossip.members()

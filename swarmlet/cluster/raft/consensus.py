@@ -36,7 +36,7 @@ from swarmlet.cluster.raft.snapshots import SnapshotManager
 from swarmlet.cluster.raft.state_machine import StateMachine
 from swarmlet.cluster.raft.storage import RaftStorage, StorageFailed
 from swarmlet.cluster.raft.storage.raft_storage import OnDone
-from swarmlet.cluster.raft.write_gate import WorkerCannotWrite, is_leader_only, prepare_transaction
+from swarmlet.cluster.raft.write_gate import OutdatedWriter, WorkerCannotWrite, is_leader_only, prepare_transaction
 from swarmlet.cluster.store import Store, StoreQuota, TransactionResult, check_transaction
 from swarmlet.cluster.store.codec import decode_result, decode_transaction, encode_transaction
 from swarmlet.cluster.transport import EMPTY, Notification, PeerNetwork, RemoteError, Rpc, TrustLevel
@@ -388,8 +388,10 @@ class Consensus:
 
     # Request handling on the leader
 
-    def _on_submit(self, _sender: NodeId, body: bytes) -> asyncio.Future[bytes]:
+    def _on_submit(self, sender: NodeId, body: bytes) -> asyncio.Future[bytes]:
         """Validate and propose a transaction that a peer has forwarded."""
+        if not self.may_lead(sender):  # the RPC admits only voters
+            raise OutdatedWriter
         transaction = decode_transaction(body)
         check_transaction(transaction, len(body))
         if is_leader_only(transaction):

@@ -29,6 +29,15 @@ class WorkerCannotWrite(SwarmletError):
         super().__init__("this node may not change the cluster's state: do that on a node with the role voter")
 
 
+class OutdatedWriter(SwarmletError):
+    """A voter tried to change a cluster whose formats its release does not know."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "this node's version is too old to change the cluster's state: upgrade it, or use another node"
+        )
+
+
 def prepare_transaction(transaction: Transaction, state: ClusterState, store: Store) -> Transaction:
     """Return the transaction adapted to the cluster's feature level, usually unchanged. Raises `NeedsUpgrade`."""
     if not _kinds_written(transaction):

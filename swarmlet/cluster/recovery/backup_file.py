@@ -20,7 +20,7 @@ from msgspec.structs import asdict
 
 from swarmlet._util.atomic_file import open_atomic_replacement
 from swarmlet.errors import SwarmletError, quote_for_message
-from swarmlet.model.releases.versions import BACKUP_FORMAT
+from swarmlet.model.releases.versions import BACKUP_FORMAT, GUARDED_BACKUP_FORMAT, GUARDED_LEVEL, SUPPORTED_LEVEL
 
 MAGIC = b"SWLTBKUP"
 FRAME = struct.Struct(">BII")
@@ -76,14 +76,15 @@ class BackupHeader(Struct, frozen=True):
 class BackupEncoder:
     """Produces the bytes of a backup file: call `start`, then `add` for each chunk, then `finish`."""
 
-    def __init__(self) -> None:
+    def __init__(self, feature_level: int) -> None:
+        self._format = GUARDED_BACKUP_FORMAT if feature_level >= GUARDED_LEVEL else BACKUP_FORMAT
         self._digest = hashlib.sha256()
         self._size_bytes = 0
 
     def start(self, header: BackupHeader) -> bytes:
         """Return the beginning of the file."""
         return self._add_to_checksum(
-            MAGIC + _frame(HEAD, json.dumps({"format": BACKUP_FORMAT, **asdict(header)}).encode())
+            MAGIC + _frame(HEAD, json.dumps({"format": self._format, **asdict(header)}).encode())
         )
 
     def add(self, kind: int, chunk: bytes) -> bytes:
@@ -101,9 +102,11 @@ class BackupEncoder:
         return part
 
 
-def encode_backup(header: BackupHeader, state_chunks: Iterable[bytes]) -> Iterator[bytes]:
+def encode_backup(
+    header: BackupHeader, state_chunks: Iterable[bytes], feature_level: int = SUPPORTED_LEVEL
+) -> Iterator[bytes]:
     """Lazily yield the bytes of a backup file without images, given its header and state chunks."""
-    encoder = BackupEncoder()
+    encoder = BackupEncoder(feature_level)
     yield encoder.start(header)
     yield from (encoder.add(PIECE, chunk) for chunk in state_chunks)
     yield encoder.finish()
@@ -188,11 +191,12 @@ def _parse_header(content: bytes) -> BackupHeader:
     try:
         fields = json.loads(content)
         file_format = fields.pop("format")
-        if file_format != BACKUP_FORMAT:
+        if file_format not in (BACKUP_FORMAT, GUARDED_BACKUP_FORMAT):
             relation = "a newer" if file_format > BACKUP_FORMAT else "an older"
             raise BadBackup(
                 f"it was written by {relation} version of swarmlet "
-                f"(format {file_format}; this version reads format {BACKUP_FORMAT}): use the version that wrote it"
+                f"(format {file_format}; this version reads formats {BACKUP_FORMAT} and {GUARDED_BACKUP_FORMAT}): "
+                "use the version that wrote it"
             )
         if unknown_names := sorted(fields.keys() - set(BackupHeader.__struct_fields__)):
             raise BadBackup(

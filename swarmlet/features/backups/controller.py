@@ -346,7 +346,8 @@ class BackupController:
 
         inputs = self._inputs()
         set_ids = list_set_ids(state, repository.name)
-        saved = SavedState(stacks, set_ids, lambda: encode_backup(header, store_view.snapshot_chunks()))
+        level = state.active_feature_level
+        saved = SavedState(stacks, set_ids, lambda: encode_backup(header, store_view.snapshot_chunks(), level))
         if nodes := find_state_nodes(inputs, repository):
             failures = [await self._try_to_store_state(repository.name, access, node, state, saved) for node in nodes]
             failure = max(failures)  # any that is not empty

@@ -40,6 +40,14 @@ DATA_DIRECTORY_FORMAT: Final = 2
 BACKUP_FORMAT: Final = 3
 """Format of backup files (`recovery.backup_file`)."""
 
+GUARDED_LEVEL: Final = 3
+"""From this feature level on, releases of the first level are kept away, since they would delete what they misread.
+
+They check only the numbers of formats, so the following two have the same layouts as the previous two.
+"""
+GUARDED_DIRECTORY_FORMAT: Final = 3
+GUARDED_BACKUP_FORMAT: Final = 4
+
 # The feature level
 
 FIRST_LEVEL: Final = 1

@@ -17,7 +17,7 @@ from swarmlet.cluster.recovery.backup_file import (
     read_backup,
     save_backup,
 )
-from swarmlet.model.releases.versions import BACKUP_FORMAT
+from swarmlet.model.releases.versions import GUARDED_BACKUP_FORMAT
 
 HEAD = BackupHeader("c", "node1", revision=7, index=9, term=2, taken_at=1.5, version="0.1")
 PIECES = [b"one", b"", b"three" * 1000]
@@ -91,7 +91,7 @@ def test_a_file_that_is_not_a_backup_is_rejected(read: Callable[[bytes], Read]) 
             read(content)
 
 
-@pytest.mark.parametrize(("found", "writer"), [(1, "an older"), (2, "an older"), (BACKUP_FORMAT + 1, "a newer")])
+@pytest.mark.parametrize(("found", "writer"), [(1, "an older"), (2, "an older"), (GUARDED_BACKUP_FORMAT + 1, "a newer")])
 def test_a_backup_of_another_format_is_refused_with_what_to_do(
     read: Callable[[bytes], Read], found: int, writer: str
 ) -> None:

@@ -33,7 +33,7 @@ from swarmlet.cluster.raft.storage.errors import (
 )
 from swarmlet.model.ids import NodeId, new_node_id
 from swarmlet.model.observed import Address
-from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
+from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT, GUARDED_DIRECTORY_FORMAT
 
 IDENTITY_FILE = "identity.json"
 PEERS_FILE = "peers.json"
@@ -65,13 +65,14 @@ def read_identity(path: Path) -> Identity | None:
         return None
 
     format_version = content.get("format")
-    if isinstance(format_version, int) and format_version != DATA_DIRECTORY_FORMAT:
-        raise UnsupportedDirectoryFormat(path, format_version, DATA_DIRECTORY_FORMAT)
+    is_supported = format_version in (DATA_DIRECTORY_FORMAT, GUARDED_DIRECTORY_FORMAT)
+    if isinstance(format_version, int) and not is_supported:
+        raise UnsupportedDirectoryFormat(path, format_version, GUARDED_DIRECTORY_FORMAT)
 
     fields = [content.get(name) for name in ("node_id", "name", "cluster")]
     has_all_fields = all(isinstance(field, str) and field for field in fields)
     # Another format number was refused above, so a mismatch here means that the number is missing or malformed.
-    if format_version != DATA_DIRECTORY_FORMAT or not has_all_fields:
+    if not is_supported or not has_all_fields:
         raise DirectoryDamaged(file, f"it is not an identity file of format {DATA_DIRECTORY_FORMAT}")
     node_id, name, cluster = (str(field) for field in fields)
     return Identity(NodeId(node_id), name, cluster)
@@ -127,6 +128,12 @@ class DataDirectory:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def lock_out_earlier_releases(self) -> None:
+        """Mark the directory so that releases below `GUARDED_LEVEL` refuse it. A failure is only logged."""
+        content = read_json_object(self.path / IDENTITY_FILE)
+        if content and content["format"] < GUARDED_DIRECTORY_FORMAT:
+            self._try_to_save(IDENTITY_FILE, content | {"format": GUARDED_DIRECTORY_FORMAT})
 
     # Peers
 

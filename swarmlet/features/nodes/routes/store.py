@@ -79,7 +79,7 @@ async def backup(call: Call[None, StateBackupQuery]) -> web.StreamResponse:
             "keep it outside the cluster, and run 'swarmlet cluster backup recipients PUBLIC_KEY'."
         )
     store_view = consensus.store.view()
-    encoder = BackupEncoder()
+    encoder = BackupEncoder(consensus.replica.state.active_feature_level)
     files = {} if call.query.without_images else select_files(consensus.replica.state)
     header = BackupHeader(
         cluster=agent.cluster,

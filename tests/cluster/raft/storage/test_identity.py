@@ -18,7 +18,7 @@ from swarmlet.cluster.raft.storage.errors import (
 from swarmlet.cluster.raft.storage.identity import Identity, read_identity
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
-from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
+from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT, GUARDED_DIRECTORY_FORMAT
 
 A, B = NodeId("aaaa"), NodeId("bbbb")
 
@@ -123,7 +123,7 @@ def test_a_damaged_identity_is_never_replaced(path: Path, content: str) -> None:
 def test_an_identity_file_of_a_newer_format_is_rejected(path: Path) -> None:
     opened(path).close()
     file = path / "identity.json"
-    file.write_text(json.dumps({**json.loads(file.read_text()), "format": DATA_DIRECTORY_FORMAT + 1}))
+    file.write_text(json.dumps({**json.loads(file.read_text()), "format": GUARDED_DIRECTORY_FORMAT + 1}))
 
     with pytest.raises(UnsupportedDirectoryFormat, match=r"by a newer version .* Upgrade swarmlet on this host"):
         opened(path)
