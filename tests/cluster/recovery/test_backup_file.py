@@ -91,7 +91,9 @@ def test_a_file_that_is_not_a_backup_is_rejected(read: Callable[[bytes], Read]) 
             read(content)
 
 
-@pytest.mark.parametrize(("found", "writer"), [(1, "an older"), (2, "an older"), (GUARDED_BACKUP_FORMAT + 1, "a newer")])
+@pytest.mark.parametrize(
+    ("found", "writer"), [(1, "an older"), (2, "an older"), (GUARDED_BACKUP_FORMAT + 1, "a newer")]
+)
 def test_a_backup_of_another_format_is_refused_with_what_to_do(
     read: Callable[[bytes], Read], found: int, writer: str
 ) -> None:
