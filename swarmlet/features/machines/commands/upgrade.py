@@ -19,8 +19,9 @@ from swarmlet.cli.output import (
     print_text,
 )
 from swarmlet.cli.waiting import DetachOption, poll_until_timeout
-from swarmlet.client import ApiClient
-from swarmlet.errors import ActionFailed
+from swarmlet.client import ApiClient, ApiError
+from swarmlet.client.errors import is_transient_error
+from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.machines.endpoints import ABORT_UPGRADE, GET_RELEASES, GET_UPGRADE, PLAN_UPGRADE, START_UPGRADE
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 POLL_PAUSE_S = 0.8
 MIGRATION_WAIT_S = 600.0
+RESTARTING = "restarting all agents"
 app = typer.Typer()
 
 
@@ -149,20 +151,27 @@ def _follow_migration(client: ApiClient, installed: "UpgradeView") -> "UpgradeVi
     """Wait until all agents have restarted and migrated the cluster, or have gone back. Return the upgrade's state."""
     from swarmlet.migrations.v1 import running
 
-    def poll() -> "tuple[bool, UpgradeView, list[UpgradeNodeView]]":
-        return running.is_running(client), client.call(GET_UPGRADE), client.call(PLAN_UPGRADE).nodes
+    def poll() -> "tuple[bool, UpgradeView, list[UpgradeNodeView]] | None":
+        try:
+            return running.is_running(client), client.call(GET_UPGRADE), client.call(PLAN_UPGRADE).nodes
+        except SwarmletError as error:
+            if not is_transient_error(error):
+                raise
+            # No agent responds for a while, which is no failure yet.
+            progress.update(str(error) if isinstance(error, ApiError) else RESTARTING)
+            return None
 
     assert installed.release is not None
     progress = ProgressPrinter()
-    progress.update("restarting all agents")
-    for is_old, view, nodes in poll_until_timeout(poll, MIGRATION_WAIT_S, progress):
+    progress.update(RESTARTING)
+    for is_old, view, nodes in filter(None, poll_until_timeout(poll, MIGRATION_WAIT_S, progress)):
         releases = {node.release for node in nodes}
         if view.problem or (not is_old and releases == {installed.release.id}):
             return view
         if is_old and releases.isdisjoint({installed.release.id, ""}):
             raise ActionFailed("UpgradeFailed", "the new agents did not start: see 'journalctl -u swarmlet' on a node")
         time.sleep(POLL_PAUSE_S)
-    raise ActionFailed("UpgradeUnfinished", "not all agents have restarted: see 'swarmlet status'")
+    raise ActionFailed("UpgradeUnfinished", "not all agents have restarted: see 'journalctl -u swarmlet' on each node")
 
 
 def _describe(view: "UpgradeView") -> str:
