@@ -51,6 +51,7 @@ REVIEWED = {
     "git.poll": (Rpc, VOTER),
     "backup.conversion": (Rpc, MEMBER),
     "backup.grant": (Rpc, MEMBER),
+    "backup.password": (Rpc, MEMBER),
     "backup.repository": (Rpc, MEMBER),
     "backup.result": (Rpc, MEMBER),
     "backup.space": (Rpc, VOTER),

@@ -49,7 +49,6 @@ from swarmlet.features.images.recording import record_images
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.volumes.protection.records import find_state_nodes, records_of
-from swarmlet.migrations.saved_states import load_saved_state
 from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import NodeId, StackName, service_id
@@ -343,6 +342,9 @@ async def _restore_images(
 
 def _load_saved_cluster(file: Path) -> tuple[SourceCluster, float]:
     """Read a cluster backup file, and return its state with its keys, and the time at which it was taken."""
+    # Imported here to save memory on agents that never restore a stack.
+    from swarmlet.migrations.saved_states import load_saved_state
+
     header, store, vault = load_saved_state(file, is_for_stack=True).backup
     vault = vault or Vault()
     saved = SourceCluster(build_state_from_store(store, partial(StateKeyring.load, vault)), vault)

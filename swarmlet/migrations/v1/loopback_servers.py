@@ -45,8 +45,8 @@ def list_urls(state: ClusterState, vault: Vault) -> Iterator[str]:
 
 async def find_loopback_addresses(urls: Iterable[str]) -> list[Address]:
     """Return the loopback addresses to which some URLs lead on this node."""
-    results = await asyncio.gather(*map(_resolve, set(urls)))
-    return sorted({address for addresses in results for address in addresses if ip_address(address.host).is_loopback})
+    addresses = set[Address]().union(*await asyncio.gather(*map(_resolve, set(urls))))
+    return sorted(address for address in addresses if ip_address(address.host).is_loopback)
 
 
 def allow_in_config(text: str, addresses: Iterable[Address]) -> str:
