@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
@@ -161,7 +162,7 @@ def set_up(owner: Owner, commit: str) -> tuple[str, set[int], set[int]]:
     owner.run(f"machine add {' '.join(others)} --set {' --set '.join(select_host_overrides(OVERRIDES))}")
     token = owner.run("auth token ci --role deployer --stack orders").strip()
     owner.push_page("first")
-    connect = "stack follow page" if is_first else "git connect --stack page"
+    connect = "stack follow page" if is_first else "git connect page"
     options = f"--token-stdin --ca-file {owner.gitea.ca_file}"
     owner.run(f"{connect} {owner.gitea.url('ada/page')} {options}", stdin=owner.gitea.tokens["ada"])
 
@@ -183,6 +184,7 @@ def test_an_upgrade_under_writes_keeps_everything(owner: Owner, commit: str) -> 
     assert len(containers) == 3
 
     owner.program = SWARMLET
+    upgraded_at = time.time()
     with owner.writing():
         assert "succeeded" in owner.run("cluster upgrade --yes --settle 1s --health-timeout 5m")
         assert "nothing changed" in owner.run("deploy")
@@ -197,8 +199,9 @@ def test_an_upgrade_under_writes_keeps_everything(owner: Owner, commit: str) -> 
     owner.wait_for_page("second")
 
     saved = json.loads(owner.run("restore orders -o json"))
-    oldest_backup = min((point for point in saved if point["kind"] == "backup"), key=lambda point: point["taken_at"])
+    old_backups = [point for point in saved if point["kind"] == "backup" and point["taken_at"] < upgraded_at]
+    old_backup = max(old_backups, key=lambda point: point["taken_at"])
     owner.run("restore orders --before 2 --yes --force")
     assert (owner.read(), owner.request("GET", "/release")) == (in_snapshot, "1")
-    owner.run(f"restore orders --from {oldest_backup['id']} --yes --force")
+    owner.run(f"restore orders --from {old_backup['id']} --yes --force")
     assert owner.read() == in_backup
