@@ -25,6 +25,7 @@ from lab.upstream import MAPPING, stand_ins
 from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.node.config.cluster_keys import select_host_overrides
 from tests.system.test_cluster_upgrade import SETTINGS
+from tests.system.test_interrupted_migrations import get
 from tests.system.upgrades import check_files, parse_customers
 
 pytestmark = [pytest.mark.full, pytest.mark.alone]
@@ -169,7 +170,7 @@ def set_up(owner: Owner, commit: str) -> tuple[str, set[int], set[int]]:
     owner.run("deploy")
     in_snapshot = {eventually("an order is taken", owner.write, WITHIN_S, 1)}
     owner.environment["RELEASE"] = "2"
-    owner.run("deploy")
+    owner.run("deploy --snapshot" if is_first else "deploy")
     in_backup = in_snapshot | {eventually("an order is taken", owner.write, WITHIN_S, 1)}
     owner.run(f"{'volume ' * is_first}backup repository set default {owner.bucket}")
     for command in ["volume backup run orders_db", "volume backup run orders_uploads"] if is_first else ["backup"]:
@@ -198,7 +199,7 @@ def test_an_upgrade_under_writes_keeps_everything(owner: Owner, commit: str) -> 
     owner.push_page("second")
     owner.wait_for_page("second")
 
-    saved = json.loads(owner.run("restore orders -o json"))
+    saved = get(owner.servers[0], "stacks/orders/timeline")["items"]
     old_backups = [point for point in saved if point["kind"] == "backup" and point["taken_at"] < upgraded_at]
     old_backup = max(old_backups, key=lambda point: point["taken_at"])
     owner.run("restore orders --before 2 --yes --force")
