@@ -167,12 +167,12 @@ def set_up(owner: Owner, commit: str) -> tuple[str, set[int], set[int]]:
     options = f"--token-stdin --ca-file {owner.gitea.ca_file}"
     owner.run(f"{connect} {owner.gitea.url('ada/page')} {options}", stdin=owner.gitea.tokens["ada"])
 
+    owner.run(f"{'volume ' * is_first}backup repository set default {owner.bucket}")
     owner.run("deploy")
     in_snapshot = {eventually("an order is taken", owner.write, WITHIN_S, 1)}
     owner.environment["RELEASE"] = "2"
     owner.run("deploy --snapshot" if is_first else "deploy")
     in_backup = in_snapshot | {eventually("an order is taken", owner.write, WITHIN_S, 1)}
-    owner.run(f"{'volume ' * is_first}backup repository set default {owner.bucket}")
     for command in ["volume backup run orders_db", "volume backup run orders_uploads"] if is_first else ["backup"]:
         owner.run(command)
     owner.wait_for_page("first")

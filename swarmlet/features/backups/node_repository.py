@@ -21,6 +21,7 @@ from typing import Any
 
 from aiohttp import web
 from msgspec import json
+from msgspec.structs import replace
 
 from swarmlet._util import strict_paths
 from swarmlet.cluster.raft.consensus import Consensus
@@ -28,7 +29,7 @@ from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport.errors import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.features.backups.calls import REPOSITORY_RPC, Action, FileCall, FileResult, FileValue, SpaceRequest
-from swarmlet.features.backups.core.access import find_unasked_run, may_access
+from swarmlet.features.backups.core.access import find_repository_on_nodes, find_unasked_run, may_access
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.core.requests import require_repository
 from swarmlet.features.backups.core.space import NodeSpace
@@ -41,6 +42,7 @@ from swarmlet.model.ids import NodeId
 CHUNK_BYTES = 1 << 20
 FILE_BYTES_MAX = 1 << 30
 ABANDONED_AFTER_S = 3600.0
+READ_ACTIONS = ("list", "stat", "read")
 RESTIC_FILE_TYPES = ("data", "index", "keys", "locks", "snapshots")
 _NAME = r"[A-Za-z0-9][A-Za-z0-9_.~-]*"
 LOCATION_PATTERN = re.compile(rf"{_NAME}/(cluster|volumes/{_NAME}/{_NAME})")
@@ -73,6 +75,8 @@ class RepositoryServer:
 
     async def serve(self, caller: NodeId, call: FileCall) -> FileResult:
         """Authorize and carry out one call."""
+        if call.action in READ_ACTIONS:
+            call = replace(call, repository=find_repository_on_nodes(self._consensus.replica.state, call.repository))
         if not self._is_allowed(caller, call):
             # This node's copy of the state may lag behind the caller's assignment, so catch up and check again.
             await self._consensus.read_barrier()
@@ -101,7 +105,7 @@ class RepositoryServer:
             raise BackupFailed(f"{directory}: {error.strerror or error}") from None
 
     def _is_allowed(self, caller: NodeId, call: FileCall) -> bool:
-        writes = call.action not in ("list", "stat", "read")
+        writes = call.action not in READ_ACTIONS
         return may_access(self._consensus.replica.state, caller, call.repository, call.path, writes=writes)
 
 

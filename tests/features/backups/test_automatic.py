@@ -1,14 +1,19 @@
 """A cluster of several nodes backs up every stack unasked, within bounds, and without getting in anybody's way."""
 
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from swarmlet.features.backups.calls import FileCall
+from swarmlet.features.backups.core.access import volume_path
 from swarmlet.features.backups.core.automatic import build_retirement, wants_default_repository
 from swarmlet.features.backups.core.requests import build_backup_request, build_backup_restore, build_repository_removal
 from swarmlet.features.backups.core.saved_states import find_save_time
 from swarmlet.features.backups.core.space import NodeSpace, Spaces
 from swarmlet.features.backups.disk_share import DiskShare, ShareExhausted
+from swarmlet.features.backups.node_repository import RepositoryServer
 from swarmlet.features.volumes.core.retained import describe_retained_data
 from swarmlet.features.volumes.protection.losses import list_retained_losses
 from swarmlet.features.volumes.protection.problems import describe_problems
@@ -356,3 +361,21 @@ def test_status_names_a_host_path_that_declared_backups_lack(policy: BackupPolic
             sim.state = sim.state.after(build_write(sim.volume().model_copy(update=fields), None))
 
     assert ("do not include /b of shop.db (a host path)" in " ".join(status_lines(sim))) == (policy is not None)
+
+
+async def test_a_restore_goes_on_reading_when_another_destination_takes_the_name(tmp_path: Path) -> None:
+    sim = automatic_cluster()
+    back_up(sim, 1)
+    assert sim.commit(build_backup_restore(sim.inputs, DATA, "latest").transaction)
+    (operation,) = (stored.value for stored in sim.state.volume_operations.values() if stored.value.restore_from)
+    path = volume_path(record(sim))
+    (tmp_path / "default" / path).mkdir(parents=True)
+    (tmp_path / "default" / path / "config").write_text("four")
+    consensus: Any = SimpleNamespace(replica=sim)
+    stored = repositories_of(sim.state)["default"]
+
+    bucket = stored.build_update(url="s3:example.org/bucket", is_automatic=False)
+    assert sim.commit(build_retirement(sim.state, stored.value).merge(bucket))
+
+    call = FileCall("stat", "default", path, "config")
+    assert (await RepositoryServer(tmp_path, consensus).serve(operation.target, call)).value == 4

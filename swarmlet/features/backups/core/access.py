@@ -89,6 +89,15 @@ def find_assigned_conversion(state: ClusterState, volume: str, node: NodeId) -> 
     return None
 
 
+def find_repository_on_nodes(state: ClusterState, name: str) -> str:
+    """Return the repository that a read from a node means. A restore may have begun before its name was reused."""
+    repositories = {key: stored.value for key, stored in repositories_of(state).items()}
+    named = repositories.get(name)
+    if named is None or named.is_on_nodes or named.url_on_nodes:
+        return name
+    return max((other.name for other in repositories.values() if other.former_name == name), default=name)
+
+
 def may_access(state: ClusterState, node: NodeId, repository: str, path: str, *, writes: bool) -> bool:
     """Return whether a node may read or write the files of a restic repository that another node stores."""
     stored = repositories_of(state).get(repository)
