@@ -23,7 +23,7 @@ from swarmlet.migrations.v1 import COMMIT, host
 from swarmlet.migrations.v1 import config as old_config
 from swarmlet.model.ids import Address
 from swarmlet.node.config import Config, ConfigError
-from swarmlet.node.config.loader import ConfigFile
+from swarmlet.node.config.loader import ConfigFile, parse_toml
 
 ORIGINALS = "before-migration"
 
@@ -48,6 +48,7 @@ def load_config(path: Path, settings: Sequence[str] = ()) -> Config:
     Raises `ConfigError` or `MigrationRefused`.
     """
     source = ConfigFile.read(path, settings)
+    parse_toml(source)  # the conversion has no limits of its own
     try:
         converted = Config.parse(ConfigFile(path, old_config.convert_config(source.text), source.settings))
     except (ConfigError, ValueError):

@@ -56,8 +56,10 @@ def convert_config(text: str) -> str:
     Use the result only if `list_obstacles` finds nothing. Invalid TOML is returned as it is, for the loader to report.
     """
     try:
-        tomllib.loads(text)
+        document = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError):
+        return text
+    if _drop_removed_keys((), document) == document:
         return text
     return "".join(_convert_statement(statement) for statement in _split_statements(text))
 

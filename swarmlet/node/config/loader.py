@@ -121,13 +121,13 @@ class ConfigFile(Struct, frozen=True):
         return None
 
 
-def parse_config_file(model: type[ModelT], source: ConfigFile) -> ModelT:
-    """Parse and validate a configuration file as `model`. Raises `ConfigError`."""
+def parse_toml(source: ConfigFile) -> dict[str, Any]:
+    """Parse a configuration file's text within the limits on keys and nesting. Raises `ConfigError`."""
     if long_key := _LONG_KEY.search(source.text):
         line = source.text.count("\n", 0, long_key.start()) + 1
         raise ConfigError(source.file, "", "", f"a key has more than {KEY_PARTS_MAX} parts", line, "shorten it")
     try:
-        document = tomllib.loads(source.text)
+        return tomllib.loads(source.text)
     except RecursionError:
         raise ConfigError(
             source.file, "", "", "has values that are nested too deeply", fix="write them flatter"
@@ -135,6 +135,10 @@ def parse_config_file(model: type[ModelT], source: ConfigFile) -> ModelT:
     except tomllib.TOMLDecodeError as error:
         raise _syntax_error(source, str(error)) from error
 
+
+def parse_config_file(model: type[ModelT], source: ConfigFile) -> ModelT:
+    """Parse and validate a configuration file as `model`. Raises `ConfigError`."""
+    document = parse_toml(source)
     apply_overrides(document, source.settings)
     try:
         return model.model_validate(document, context={"directory": source.file.absolute().parent})

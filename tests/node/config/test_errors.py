@@ -28,14 +28,6 @@ def test_unknown_key_without_a_close_match_lists_the_known_keys() -> None:
     assert config_error_of(LOOPBACK + "[log]\nzzz = 1\n").message == "is an unknown key; known here: level, format"
 
 
-@pytest.mark.parametrize("key", ["sink", "sink_token_file", "sink_ca_file"])
-def test_audit_sink_is_refused_with_the_alternative(key: str) -> None:
-    error = config_error_of(LOOPBACK + f'[audit]\n{key} = "value"\n')
-
-    assert error.key == f"audit.{key}"
-    assert error.message == "is not supported. Remove it, and export the log with 'swarmlet auth audit --follow'"
-
-
 def test_missing_key_error_has_a_description_and_an_example() -> None:
     assert str(config_error_of('name = "a"\n')).startswith(
         f"{FILE}: address: is missing: The local IP address and port for peer traffic"

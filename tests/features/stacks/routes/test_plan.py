@@ -234,7 +234,8 @@ async def test_plan_of_a_real_stack_is_correct(api: TestClient[Any, Any], tmp_pa
         assert service.template.image.replace(f"@{UNBUILT_DIGEST}", " (to be built)") in line
         assert line.endswith("+node1") is (name in placed)
     if path.stem == "postgresql-pgadmin":  # its passwords are variables, which are empty here
-        assert lines.pop().startswith("risk opens-access:real.pgadmin ")
+        risks = {lines.pop().split()[1] for _ in declared}
+        assert risks == {"opens-access:real.pgadmin", "opens-access:real.postgres"}
     message = f"real: services: {len(declared)} to add; tasks: {len(plan['tasks'])} created"
     assert lines[-1] == (message if placed == declared else f"{message}; it would not converge to the desired state")
     assert UNBUILT_DIGEST not in table.stdout
