@@ -35,10 +35,12 @@ def agent(
     from swarmlet._util.interpreter import hide_rich
 
     hide_rich()
-    from swarmlet.main.agent_process import run_agent
     from swarmlet.migrations.directory import load_config
 
-    raise typer.Exit(run_agent(load_config(config, settings or [])))
+    node_config = load_config(config, settings or [])  # first, so that an error need not wait for the next import
+    from swarmlet.main.agent_process import run_agent
+
+    raise typer.Exit(run_agent(node_config))
 
 
 @app.command()
