@@ -60,7 +60,7 @@ ALLOWED = (
     (r"GET diagnose(/bundle)?", "viewer", "any"),
     (r"GET policy-findings", "deployer", "any"),
     (r"POST (tasks|services)/.*/(exec|attach|debug|download|upload|forward)", "admin", "own"),
-    (r"GET tasks/.*/output", "admin", "own"),
+    (r"GET (tasks/.*/output|services/.*/saved-files)", "admin", "own"),
     (r"(PUT|DELETE) services/.*/one-offs/.*", "admin", "own"),
     (r"POST stacks/.*/builds", "admin", "no"),
     (r"POST stacks/.*/clones", "admin", "own"),
