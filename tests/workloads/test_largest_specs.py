@@ -189,6 +189,7 @@ def test_the_most_tasks_of_a_size(field: str, size_bytes: int) -> None:
     Trial().run(with_replicas(grow_to(GROWTHS[field], size_bytes), TASKS_MAX * BYTES_PER_TASK))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("field", ["TaskTemplate.ports", "ServiceSpec.ingress", "HttpPolicy.allow_from"])
 def test_allowed_callers_for_the_longest_list(field: str) -> None:
     callers = tuple(AllowedSource(addresses=f"10.{number // 256}.{number % 256}.0/24") for number in range(1_000))
@@ -199,7 +200,7 @@ def test_allowed_callers_for_the_longest_list(field: str) -> None:
     Trial().run(grow_to(grow, SERVICE_BYTES_MAX))
 
 
-@pytest.mark.parametrize("dependencies", [1, 50])
+@pytest.mark.parametrize("dependencies", [1, pytest.param(50, marks=pytest.mark.full)])
 def test_the_most_services(dependencies: int) -> None:
     names = ["web", *(f"s{number}" for number in range(1, STACK_BYTES_MAX // SERVICE_BYTES_MIN))]
     services = (
