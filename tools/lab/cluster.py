@@ -5,6 +5,7 @@ import json
 import os
 import re
 import secrets
+import shutil
 import signal
 import socket
 import subprocess
@@ -148,11 +149,21 @@ class Agent:
 
     def start(self, peers: list[str], *extra: str) -> None:
         self.before_start(extra)
-        config = self.release.configs / f"node{(self.host.index - 1) % 3 + 1}.toml"
+        config = self._prepare_config()
         naming = ("--set", f"name={self.name}")
         argv = [str(self.release.program), "agent", "--config", str(config), *self.settings(peers), *naming, *extra]
         environment = {**OFFLINE, **os.environ, "PYTHONUNBUFFERED": "1", **self.environment}
         self.process = self.host.start([*self.host.enter_mounts(), *argv], "agent.log", env=environment)
+
+    def _prepare_config(self) -> Path:
+        """Return the agent's configuration file. It gets a copy of the checkout's, since a migration may change it."""
+        original = self.release.configs / f"node{(self.host.index - 1) % 3 + 1}.toml"
+        if self.release.configs != PRESENT.configs:
+            return original
+        copy = self.host.workspace.path / f"config-{self.host.index}.toml"
+        if not copy.exists():
+            shutil.copyfile(original, copy)
+        return copy
 
     def signal(self, number: int) -> None:
         assert self.process is not None
