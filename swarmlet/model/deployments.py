@@ -105,6 +105,19 @@ class DeploymentStatus(StrEnum):
         return not (self.is_waiting or self.blocks_volumes or self.is_rolling_out or self is self.ROLLING_BACK)
 
 
+class DeploymentKind(StrEnum):
+    """What a deployment gives its stack."""
+
+    RELEASE = "release"
+    """The services of Compose files."""
+    ROLLBACK = "rollback"
+    """The services of an earlier deployment, on the present data."""
+    SERVICE_ROLLBACK = "service rollback"
+    """An earlier revision of one service."""
+    RESTORE = "restore"
+    """Earlier data, with the services that ran on it."""
+
+
 class Origin(StrEnum):
     """What has requested a deployment."""
 
@@ -375,14 +388,38 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     """Messages about the changes that it does not undo."""
 
     @property
+    def kind(self) -> DeploymentKind:
+        """What it gives its stack. No other code infers that from the fields."""
+        if self.data_at:
+            return DeploymentKind.RESTORE
+        if self.rolled_back_service:
+            return DeploymentKind.SERVICE_ROLLBACK
+        return DeploymentKind.ROLLBACK if self.rollback_to else DeploymentKind.RELEASE
+
+    @property
     def is_rollback(self) -> bool:
-        """Whether it returns the stack, or one service, to an earlier state."""
-        return bool(self.rollback_to or self.rolled_back_service or self.data_at)
+        """Whether it returns the stack, or one service, to an earlier state, with or without its data."""
+        return self.kind is not DeploymentKind.RELEASE
+
+    @property
+    def is_restore(self) -> bool:
+        """Whether it replaces the stack's data."""
+        return self.kind is DeploymentKind.RESTORE
+
+    @property
+    def is_activated(self) -> bool:
+        """Whether it is, or once was, its stack's current deployment."""
+        return self.position > 0
+
+    @property
+    def has_started(self) -> bool:
+        """Whether its services have been allowed to start."""
+        return self.applied_at > 0
 
     @property
     def started_at(self) -> float:
         """Since when the stack's data has been this deployment's; 0 if it never was."""
-        return self.activated_at if self.data_at else self.applied_at
+        return self.activated_at if self.is_restore else self.applied_at
 
     @property
     def saved_data_id(self) -> str:

@@ -363,7 +363,7 @@ class ClusterState:
 
     def list_activated_deployments(self, stack: StackName) -> list[Deployment]:
         """Return the deployments that a stack's services have been at, in that order."""
-        activated = [stored.value for stored in self.deployments.get(stack, {}).values() if stored.value.position]
+        activated = [stored.value for stored in self.deployments.get(stack, {}).values() if stored.value.is_activated]
         return sorted(activated, key=lambda deployment: deployment.position)
 
     def last_healthy_deployment(self, successor: Deployment) -> Deployment | None:

@@ -136,7 +136,7 @@ def _name_deployment(deployment: Deployment) -> str:
         name += f" (commit {deployment.commit[:8]})"
     if deployment.updates:
         name += f" (an update of {describe_updates(deployment.updates)})"
-    if deployment.data_at:
+    if deployment.is_restore:
         name += f" (a restore of the data of {format_time(deployment.data_at, 'second')})"
     elif deployment.rollback_to:
         name += f" (a rollback to deployment {deployment.rollback_to})"
@@ -151,7 +151,7 @@ def _summarize_update(deployment: Deployment) -> str:
     report = deployment.binding_report
     if report is not None and report.outcome is not RehearsalOutcome.FAILED:
         sentences.append(f"Rehearsal: {report.outcome}.")
-    if deployment.status.is_failure and not deployment.position:
+    if deployment.status.is_failure and not deployment.is_activated:
         sentences.append("Production is untouched.")
     fixes = list(dict.fromkeys(chain.from_iterable(update.fixes for update in deployment.updates)))
     if fixes and deployment.status is DeploymentStatus.HEALTHY:

@@ -217,7 +217,7 @@ class BackupController:
         vault = self._vault
         # The restore of a whole stack loads the dump with the database that will run on it, and not the present one.
         restore = find_blocking_deployment(state, volume.stack)
-        if restore is not None and restore.data_at and volume.operation in restore.operations:
+        if restore is not None and restore.is_restore and volume.operation in restore.operations:
             state = apply_deployment(state, restore)
         # A restore into a new volume carries the backup policy of the source volume, which has the load command.
         operation = self._state.operation_of(volume)

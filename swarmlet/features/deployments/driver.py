@@ -138,7 +138,7 @@ class Driver:
         for stack, history in snapshot.state.deployments.items():
             yield from (stored for stored in history.values() if stored.value.status.is_waiting)
             current = snapshot.state.current_deployment(stack)
-            if current and current.value.applied_at and current.value.status not in final_statuses:
+            if current and current.value.has_started and current.value.status not in final_statuses:
                 yield current
 
     def _observe(self, snapshot: ClusterSnapshot, deployment: Deployment, watch: _Watch) -> Verdict:

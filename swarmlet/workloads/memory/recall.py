@@ -60,7 +60,7 @@ def recall(
     memory = get_memory(before, deployment.stack)
     current = before.current_deployment(deployment.stack)
     # A restore from before the cluster had memories is still in the history.
-    if current is not None and current.value.data_at and current.value.author and not memory.undone:
+    if current is not None and current.value.is_restore and current.value.author and not memory.undone:
         memory = verdicts.remember_restore(before, vault, memory, current.value)
 
     risks = list(rotations.find_reverted_secrets(before, after, vault, memory))

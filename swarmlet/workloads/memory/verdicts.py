@@ -81,7 +81,7 @@ def list_undone_releases(state: ClusterState, vault: Vault, restore: Deployment)
     for deployment in state.list_activated_deployments(stack):
         # The deployment that ran on the restored data may have left the history.
         is_later = deployment.position > target.value.position if target else deployment.applied_at > restore.data_at
-        if not is_later or not deployment.applied_at or deployment.is_rollback:
+        if not is_later or not deployment.has_started or deployment.is_rollback:
             continue
         services = describe_services(state, vault, stack, deployment.services)
         if changes := compare_services(restored, services, deployment.commit).telling:

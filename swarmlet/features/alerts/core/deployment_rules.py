@@ -24,13 +24,15 @@ def evaluate_deployment_rules(context: AlertContext) -> Iterator[AlertCondition]
             hold_s = MEDIUM_HOLD_S if deployment.origin.is_user else 0.0
             key = AlertKey(AlertRule.DEPLOYMENT_HELD, stack, str(deployment.number))
             yield AlertCondition(key, summary, command, hold_s, stack=stack)
-        elif deployment.origin is Origin.GIT and not deployment.position:
+        elif deployment.origin is Origin.GIT and not deployment.is_activated:
             # The deployment of a commit has failed before it was activated (its `position` is still 0), and nobody
             # watches such a deployment. The delay lets a transient failure be retried.
             key = AlertKey(AlertRule.DEPLOYMENT_FAILED, stack)
             yield AlertCondition(key, summary, command, MEDIUM_HOLD_S, stack=stack)
         elif (
-            deployment.origin is Origin.UPDATE and deployment.position and deployment.status is DeploymentStatus.FAILED
+            deployment.origin is Origin.UPDATE
+            and deployment.is_activated
+            and deployment.status is DeploymentStatus.FAILED
         ):
             # Nobody watches an automatic update, and its rollback has not brought the stack back.
             key = AlertKey(AlertRule.DEPLOYMENT_FAILED, stack)

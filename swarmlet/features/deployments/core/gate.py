@@ -124,13 +124,13 @@ def build_cancellation(state: ClusterState, stored: Versioned[Deployment], autho
         raise refuse(deployment, f"has ended ({status}): 'swarmlet rollback {deployment.stack}' goes back")
     if deployment.is_rollback:
         raise refuse(deployment, "is a rollback, which cannot be cancelled: deploy the stack instead")
-    if deployment.applied_at and state.last_healthy_deployment(deployment) is None:
+    if deployment.has_started and state.last_healthy_deployment(deployment) is None:
         why = f"has no healthy deployment to return to: 'swarmlet stop {deployment.stack}' stops its services"
         raise refuse(deployment, why)
 
-    # The leader rolls back a deployment that has this status. Until `applied_at` is set, the snapshots are unfinished,
+    # The leader rolls back a deployment that has this status. Until it has started, the snapshots are unfinished,
     # and must not be offered for a restore.
-    snapshots = deployment.snapshots if deployment.applied_at else {}
+    snapshots = deployment.snapshots if deployment.has_started else {}
     cancelled = deployment.with_status(
         DeploymentStatus.ROLLING_BACK, now, reason=reason, snapshots=snapshots, operations=()
     )

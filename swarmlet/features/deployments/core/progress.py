@@ -154,7 +154,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
         yield _expire_orphans(inputs, stack)
     elif current.value.status is DeploymentStatus.ROLLING_BACK:
         yield _undo(inputs, current)
-    elif current.value.applied_at:  # its services have been allowed to start
+    elif current.value.has_started:
         yield _judge(inputs, current, observed)
 
 
@@ -162,7 +162,7 @@ def _has_rival_withdrawn(state: ClusterState, deployment: Deployment) -> bool:
     """Return whether a deployment is held for superseding one that has since ended without changing the stack."""
     for risk in deployment.unapproved_risks:
         rival = state.deployments[deployment.stack].get(int(risk.subject)) if risk.kind is RiskKind.SUPERSEDES else None
-        if rival is not None and rival.value.status.is_outcome and not rival.value.position:
+        if rival is not None and rival.value.status.is_outcome and not rival.value.is_activated:
             return True
     return False
 
@@ -277,7 +277,7 @@ def _may_restore(inputs: ReconcileInput, deployment: Deployment) -> bool:
     state = inputs.state
     # Without a task that has run, the data is unchanged, and returning the code is enough.
     has_started = any(rollback.list_started_services(state, inputs.observed, [deployment]))
-    if not deployment.applied_at or not has_started:
+    if not deployment.has_started or not has_started:
         return False
     # The snapshot belongs to the deployment that ran just before, which must be one that works.
     last_healthy = state.last_healthy_deployment(deployment)
@@ -290,8 +290,8 @@ def _find_failed_restore(state: ClusterState, deployment: Deployment) -> Deploym
     """Return the restore by which the cluster has already tried to undo a stack's current deployment."""
     for stored in state.deployments[deployment.stack].values():
         attempt = stored.value
-        is_automatic_restore = attempt.origin is Origin.CLUSTER and bool(attempt.data_at)
-        if is_automatic_restore and not attempt.position and attempt.created_at >= deployment.applied_at:
+        is_automatic_restore = attempt.origin is Origin.CLUSTER and attempt.is_restore
+        if is_automatic_restore and not attempt.is_activated and attempt.created_at >= deployment.applied_at:
             return attempt
     return None
 
@@ -312,12 +312,12 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
     state = inputs.state
     deployment = stored.value
 
-    # Choose the deployment to return to. `applied_at` is 0 if this one's services were never allowed to start.
-    if deployment.applied_at:
+    # Choose the deployment to return to.
+    if deployment.has_started:
         target = state.last_healthy_deployment(deployment)
     else:
         # None of its tasks has started, so the stack simply returns to what it was running, healthy or not.
-        started = [earlier for earlier in state.list_activated_deployments(deployment.stack) if earlier.applied_at]
+        started = [earlier for earlier in state.list_activated_deployments(deployment.stack) if earlier.has_started]
         target = started[-1] if started else None
 
     notes: tuple[str, ...] = ("there is no healthy deployment to roll back to",)
@@ -331,7 +331,7 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
         notes = (*login_changes.describe_logins(login_change), *planned.notes)
         planned = planned.model_copy(update={"notes": notes})
         # A rollback may be unable to change anything, as when a service must keep the image that converted its files.
-        changes_nothing = planned.services == deployment.services and deployment.applied_at > 0
+        changes_nothing = planned.services == deployment.services and deployment.has_started
         try:
             if not changes_nothing:
                 return rollback.build_rollback(state, planned, inputs.now, deployment.reason)
@@ -342,7 +342,7 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
     failed = deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes, has_stalled=True)
     failure = _build_status(stored, failed)
     # Its services may have been stopped for a restore that has then failed. Those without a snapshot stay on hold.
-    return failure.merge(build_hold_release(state, deployment.stack, inputs.now)) if deployment.applied_at else failure
+    return failure.merge(build_hold_release(state, deployment.stack, inputs.now)) if deployment.has_started else failure
 
 
 def _follow_rollback(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:

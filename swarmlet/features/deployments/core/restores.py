@@ -280,10 +280,10 @@ def _find_repeated_restore(
     # Nothing has been written to the restored data yet, so even `again` joins this restore.
     blocking = deployments.find_blocking_deployment(state, stack)
     if blocking is not None:
-        return blocking if blocking.data_at and _matches(blocking, stack, point_id, words) else None
+        return blocking if blocking.is_restore and _matches(blocking, stack, point_id, words) else None
 
     current = state.current_deployment(stack)
-    if again or current is None or not current.value.data_at or current.value.status.is_failure:
+    if again or current is None or not current.value.is_restore or current.value.status.is_failure:
         return None
     is_same = _matches(current.value, stack, point_id, words)
     return current.value if is_same and _is_restored_data_intact(inputs, current) else None

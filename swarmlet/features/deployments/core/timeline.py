@@ -269,7 +269,7 @@ def _drop_abandoned(points: list[RestorePoint], deployments: Iterable[Deployment
     A restore abandons what was written between its restore point and its activation. That usually holds the damage for
     which it was run, so a later `--at now` must not bring it back.
     """
-    restores = [deployment for deployment in deployments if deployment.data_at]
+    restores = [deployment for deployment in deployments if deployment.is_restore]
     for restore in sorted(restores, key=lambda deployment: deployment.activated_at, reverse=True):
         # Otherwise it came later, or a later restore has gone back to before it.
         if restore.activated_at < at:
@@ -418,7 +418,7 @@ def _list_snapshots(inputs: ReconcileInput, history: History) -> Iterator[Restor
 
         # Replaced data was last written when the restore stopped its tasks, however late a node has set it aside.
         replaced_at = successor.started_at
-        is_replaced = bool(successor.data_at)
+        is_replaced = successor.is_restore
         point = RestorePoint(
             id=f"before-{successor.number}" if is_listed else successor.saved_data_id,
             stack=successor.stack,

@@ -38,7 +38,7 @@ async def roll_back_stack(call: Call[StackRollbackRequest]) -> StackRollbackRepl
             require_service(state, service_id(stack, request.service))
         repeat = rollbacks.find_repeated_rollback(state, stack, request.service)
         if request.to is None and repeat is not None:
-            kind = "a restore" if repeat.data_at else "a rollback"
+            kind = "a restore" if repeat.is_restore else "a rollback"
             cause = f"Deployment {repeat.number} of {stack} is already {kind}"
             return _decide_repeat(repeat, repeat.rollback_to or repeat.number, cause)
         if request.service:
@@ -50,7 +50,7 @@ async def roll_back_stack(call: Call[StackRollbackRequest]) -> StackRollbackRepl
 
 def check_clone_is_complete(state: ClusterState, stack: StackName) -> None:
     """Refuse to release a clone's holds, which may be keeping unsanitized data from its clients."""
-    is_restoring = any(stored.value.data_at for stored in state.deployments.get(stack, {}).values())
+    is_restoring = any(stored.value.is_restore for stored in state.deployments.get(stack, {}).values())
     # The holds of a clone's own restore keep nothing from anyone.
     is_held = not is_restoring and any(service.hold for service in list_services(state, stack))
     if state.find_unsanitized_clone(stack) or (stack in state.clones and is_held):

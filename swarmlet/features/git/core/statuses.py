@@ -126,7 +126,7 @@ def _find_preview_outcome(state: ClusterState, attempt: GitAttempt, commit: Trie
         rehearsal = deployment.rehearsal
         if rehearsal and rehearsal.is_for_preview and rehearsal.report:
             return rehearsal.report.outcome
-        if deployment.position:
+        if deployment.is_activated:
             break  # this release was not rehearsed
     return None
 

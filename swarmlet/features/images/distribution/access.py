@@ -34,7 +34,7 @@ def may_read_blob(state: ClusterState, node: NodeId, repository: str, digest: st
         if operation.target != node or operation.is_finished or not operation.is_joint:
             continue
         for deployment in state.deployments.get(operation.stack, {}).values():
-            if deployment.value.data_at and operation.id in deployment.value.operations:
+            if deployment.value.is_restore and operation.id in deployment.value.operations:
                 names.update(spec.template.image for spec in deployment.value.services.values())
 
     for name in names:

@@ -54,7 +54,7 @@ def _list_earlier_images(state: ClusterState, stack: StackName, names: set[str])
             continue
         stored = history.get(attempt.deployment)
         # An update that another deployment has displaced before it began has shown nothing.
-        if stored and stored.value.status is DeploymentStatus.SUPERSEDED and not stored.value.position:
+        if stored and stored.value.status is DeploymentStatus.SUPERSEDED and not stored.value.is_activated:
             continue
         # A registry that moves a tag back must not lead to the image that an update has replaced.
         yield from ((attempt.deployment, attempt.old), (attempt.deployment, attempt.new))

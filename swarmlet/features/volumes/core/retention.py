@@ -95,12 +95,12 @@ def find_undo_names(state: ClusterState, stack: StackName) -> set[str]:
     last_healthy_position = 0
     for deployment in state.list_activated_deployments(stack):
         # A rollback of the code may be healthy, but leaves the data as the failed deployments have converted it.
-        is_code_rollback = deployment.is_rollback and not deployment.data_at
+        is_code_rollback = deployment.is_rollback and not deployment.is_restore
         if deployment.status is DeploymentStatus.HEALTHY and not is_code_rollback:
             last_healthy_position = deployment.position
         if not _list_deploy_snapshots(deployment):
             continue
-        if deployment.applied_at:
+        if deployment.has_started:
             applied.append(deployment)
         elif not deployment.ended_at:  # its snapshot is being taken
             undo_deployments.append(deployment)

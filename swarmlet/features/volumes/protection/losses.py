@@ -223,7 +223,7 @@ def _select_expiring(state: ClusterState, volume: Volume, earlier_data: Iterable
     needed_names = set[str]()
     if current is not None:
         # A rollback of the code may be healthy, but leaves the data as the undone deployment has converted it.
-        is_code_rollback = current.value.is_rollback and not current.value.data_at
+        is_code_rollback = current.value.is_rollback and not current.value.is_restore
         if is_code_rollback or current.value.status is not DeploymentStatus.HEALTHY:
             needed_names = set(map(_name_snapshot, find_undo_names(state, volume.stack)))
     deploy_snapshots = [data for data in earlier_data if data.startswith(_name_snapshot(DEPLOY_SNAPSHOT_PREFIX))]

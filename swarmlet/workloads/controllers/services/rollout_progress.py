@@ -200,7 +200,7 @@ class RolloutProgress(Struct):
             # An init service is typically a migration, and running an older migration would not undo a newer one.
             return False
         deployment = self.view.state.current_deployment(self.service.value.stack)
-        if deployment is not None and deployment.value.avoids_overlap and deployment.value.applied_at:
+        if deployment is not None and deployment.value.avoids_overlap and deployment.value.has_started:
             return False  # the old code is known to fail on the new data
         target = self._rollback_target()
         if target is None:

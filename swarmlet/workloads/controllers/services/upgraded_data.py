@@ -64,7 +64,7 @@ def find_applied_spec(state: ClusterState, service: Service) -> ServiceSpec:
     awaits_conversion = False
     for deployment in reversed(state.list_activated_deployments(service.stack)):
         # A restore has replaced the data from its activation on.
-        if deployment.applied_at or deployment.data_at:
+        if deployment.has_started or deployment.is_restore:
             return deployment.services.get(name, service.spec) if awaits_conversion else service.spec
         awaits_conversion |= _converts(deployment, name)
     return service.spec
@@ -75,7 +75,7 @@ def predates_conversion(state: ClusterState, service: Service, old_template: Tas
     name = service.spec.name
     later_images = set()
     for deployment in reversed(state.list_activated_deployments(service.stack)):
-        if not deployment.applied_at or name not in deployment.services:
+        if not deployment.has_started or name not in deployment.services:
             continue
         later_images.add(deployment.services[name].template.image)
         if _converts(deployment, name):

@@ -106,9 +106,9 @@ def build_deploy(
 
     # A deploy with unchanged specs activates no deployment, unless it has a reason to try again: some services are
     # unhealthy, or the current deployment is stuck. That is one whose snapshot has failed, so that its services were
-    # never allowed to start (`applied_at` is 0).
+    # never allowed to start.
     current = state.current_deployment(stack)
-    is_current_stuck = current is not None and not current.value.applied_at and not current.value.status.blocks_volumes
+    is_current_stuck = current is not None and not current.value.has_started and not current.value.status.blocks_volumes
     stored_specs = {id_: stored.value.spec for id_, stored in old_services.items()}
     if current is None or is_current_stuck or release.unhealthy or specs != stored_specs:
         if not release.is_plan:

@@ -148,7 +148,7 @@ def refresh_deployment(state: ClusterState, deployment: Deployment, now: float) 
     """
     services = list_services(state, deployment.stack)
     # Rollouts count only once the services were allowed to start, and a rollback in progress sets the outcome itself.
-    is_judged = deployment.applied_at and deployment.status is not DeploymentStatus.ROLLING_BACK
+    is_judged = deployment.has_started and deployment.status is not DeploymentStatus.ROLLING_BACK
     if is_judged:
         verdict = judge_rollouts(state, deployment)
         # Rollouts prove a failure, but not always health: they say nothing about services that changed without new
@@ -302,8 +302,7 @@ def prune_attempts(state: ClusterState, stack: StackName) -> Iterator[Transactio
     Attempts have their own limit, so that failed builds cannot push out the targets of a rollback.
     """
     history = state.deployments.get(stack, {})
-    # An attempt is a deployment that was never activated, and so has no position.
-    attempts = [stored for _, stored in sorted(history.items()) if not stored.value.position]
+    attempts = [stored for _, stored in sorted(history.items()) if not stored.value.is_activated]
     excess = max(0, len(attempts) + 1 - ATTEMPTS_KEPT_MAX)
     for stored in attempts[:excess]:
         if stored.value.status.is_outcome:

@@ -75,7 +75,7 @@ def require_activated(state: ClusterState, stack: StackName, number: int | None,
     """Return a deployment that a stack has been at, by default the current one. Raises `AdmissionError`."""
     current_number = require_stack(state, stack).value.deployment
     deployment = require_deployment(state, stack, number or current_number).value
-    if not deployment.position:  # it was never activated
+    if not deployment.is_activated:
         raise refuse(stack, f"has never run deployment {number} ({deployment.status}): see 'swarmlet history {stack}'")
     # The stored record of the current deployment lacks changes made since its activation, such as scaling.
     if deployment.number == current_number:
@@ -112,7 +112,7 @@ def apply_deployment(state: ClusterState, deployment: Deployment) -> ClusterStat
 def list_later_deployments(state: ClusterState, target: Deployment) -> list[Deployment]:
     """Return the deployments after `target`, oldest first, leaving out any whose services never got to start."""
     activated = state.list_activated_deployments(target.stack)
-    return [later for later in activated if later.position > target.position and later.applied_at]
+    return [later for later in activated if later.position > target.position and later.has_started]
 
 
 def plan_rollback(
@@ -193,8 +193,7 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
     the restored data.
     """
     stack = deployment.stack
-    # `data_at` is the time of the restored data, or 0 if the rollback restores none.
-    is_restore = bool(deployment.data_at)
+    is_restore = deployment.is_restore
     is_automatic = not deployment.author
     is_deferred = bool(deployment.operations)  # the cluster applies it after its volume operations have ended
     initiator = Initiator.CLUSTER if is_automatic or is_deferred else Initiator.PERSON
@@ -302,7 +301,7 @@ def refuse(stack: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> Ad
 def _build_service(id_: ServiceId, spec: ServiceSpec, old_service: Service | None, deployment: Deployment) -> Service:
     """Return the service that the rollback `deployment` stores."""
     revision_hash = spec.template.revision()
-    if old_service is not None and old_service.revision == revision_hash and not deployment.data_at:
+    if old_service is not None and old_service.revision == revision_hash and not deployment.is_restore:
         is_skipped = old_service.is_skipped  # the rollback does not replace this service's tasks
     else:
         # A service that has completed at the old revision does not run again: an old migration cannot undo a new one.
@@ -312,7 +311,7 @@ def _build_service(id_: ServiceId, spec: ServiceSpec, old_service: Service | Non
     # existing tasks. The hold keeps new tasks from starting until the old ones are gone.
     incarnation = old_service.incarnation if old_service else 0
     hold = ""
-    if deployment.data_at:
+    if deployment.is_restore:
         incarnation += 1
         hold = RESTORE_HOLD
     return Service(
@@ -331,7 +330,7 @@ def _assess_data_changes(
     state: ClusterState, observed: ObservedState, target: Deployment, later_deployments: Sequence[Deployment]
 ) -> _DataChanges:
     """Work out how the deployments after `target` may have changed the stack's data, by migrations or by restores."""
-    restores = [deployment for deployment in later_deployments if deployment.data_at]
+    restores = [deployment for deployment in later_deployments if deployment.is_restore]
     # A restore has discarded the changes before it, and a rollback runs only code that has run before.
     first_position = restores[-1].position if restores else 0
     deploys = [later for later in later_deployments if later.position > first_position and not later.is_rollback]
