@@ -7,7 +7,7 @@ import pytest
 
 from lab.cluster import Agent, cluster, eventually
 from lab.signing import public_pem
-from swarmlet.workloads.controllers.stacks.deployments import ACTIVATED_KEPT_MAX
+from swarmlet.workloads.controllers.stacks.lifecycle import ACTIVATED_KEPT_MAX
 
 pytestmark = pytest.mark.full
 COMPOSE = """

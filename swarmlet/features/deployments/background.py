@@ -18,7 +18,7 @@ from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.redaction import Redactor, label_variables
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
-from swarmlet.workloads.controllers.stacks.deployments import build_end
+from swarmlet.workloads.controllers.stacks.lifecycle import build_end
 from swarmlet.workloads.encryption.variables import decrypt_variables
 
 TRANSIENT_ERRORS = (*INTERRUPTED, NoDataKey, TooManyConflicts, TooManyWrites)

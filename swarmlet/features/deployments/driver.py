@@ -35,7 +35,8 @@ from swarmlet.model.objects import Task
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import Verdict, build_end, find_blocking_deployment
+from swarmlet.workloads.controllers.stacks.deployments import Verdict, find_blocking_deployment
+from swarmlet.workloads.controllers.stacks.lifecycle import build_end
 
 OBSERVATION_INTERVAL_S = 0.1
 IDLE_OBSERVATION_INTERVAL_S = 2.0

@@ -23,12 +23,8 @@ from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versioned, build_write, merge_all, put
 from swarmlet.model.warnings import load_warnings
-from swarmlet.workloads.controllers.stacks.deployments import (
-    build_input_deletion,
-    build_supersession,
-    index_specs_by_name,
-    list_services,
-)
+from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name, list_services
+from swarmlet.workloads.controllers.stacks.lifecycle import build_input_deletion, build_supersession
 
 WARNINGS_MAX = 50
 

@@ -47,7 +47,7 @@ from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
-from swarmlet.workloads.controllers.stacks.deployments import build_end
+from swarmlet.workloads.controllers.stacks.lifecycle import build_end
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.memory.changes import ReleaseChanges
 from swarmlet.workloads.memory.recall import list_changes

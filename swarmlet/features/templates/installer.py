@@ -31,7 +31,7 @@ from swarmlet.model.redaction import SOUNDS_SECRET
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
-from swarmlet.workloads.controllers.stacks.deployments import create_deployment
+from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
 from swarmlet.workloads.encryption.variables import build_variables_change, decrypt_variables
 
 if TYPE_CHECKING:

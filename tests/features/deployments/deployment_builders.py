@@ -24,10 +24,8 @@ from swarmlet.model.traffic import TrafficReport
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
-from swarmlet.workloads.controllers.stacks.deployments import (
-    Verdict,
-    create_deployment,
-)
+from swarmlet.workloads.controllers.stacks.deployments import Verdict
+from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_stack
 from tests.workloads.controllers.volume_builders import VOLUME

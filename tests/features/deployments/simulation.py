@@ -46,14 +46,8 @@ from swarmlet.model.volumes import VOLUME_OPERATIONS, CopyRole, OperationStep
 from swarmlet.workloads.admission import AdmissionContext, AdmissionError
 from swarmlet.workloads.controllers.services.revision_history import new_rollout
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
-from swarmlet.workloads.controllers.stacks.deployments import (
-    Verdict,
-    build_end,
-    build_supersession,
-    create_deployment,
-    find_blocking_deployment,
-    list_services,
-)
+from swarmlet.workloads.controllers.stacks.deployments import Verdict, find_blocking_deployment, list_services
+from swarmlet.workloads.controllers.stacks.lifecycle import build_end, build_supersession, create_deployment
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from tests.features.deployments.deployment_builders import answer_inquiry
 from tests.features.volumes.core.modelled_disk import Files

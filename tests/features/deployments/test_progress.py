@@ -23,11 +23,8 @@ from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
-from swarmlet.workloads.controllers.stacks.deployments import (
-    ACTIVATED_KEPT_MAX,
-    ATTEMPTS_KEPT_MAX,
-    list_deployment_problems,
-)
+from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
+from swarmlet.workloads.controllers.stacks.lifecycle import ACTIVATED_KEPT_MAX, ATTEMPTS_KEPT_MAX
 from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, migrated, service
 from tests.workloads.controllers.controllers_builders import a_stack
 from tests.workloads.controllers.volume_builders import PATH, report

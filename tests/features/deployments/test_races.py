@@ -21,7 +21,8 @@ from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.model.volume_claims import anonymous_claim, claims_of
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import create_deployment, find_troubled_deployment
+from swarmlet.workloads.controllers.stacks.deployments import find_troubled_deployment
+from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
 from swarmlet.workloads.controllers.volumes.provisioning import build_volume
 from tests.api.api_builders import NODE, TOKEN, a_single_node_agent, an_api
 

@@ -30,7 +30,7 @@ from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import CopyReport, CopyRole, OperationKind, OperationStep, SnapshotInfo, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import ACTIVATED_KEPT_MAX
+from swarmlet.workloads.controllers.stacks.lifecycle import ACTIVATED_KEPT_MAX
 from tests.features.deployments.deployment_builders import STACK, Releases, service
 from tests.workloads.controllers.volume_builders import PATH, VOLUME
 

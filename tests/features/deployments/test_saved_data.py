@@ -20,7 +20,7 @@ from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, SharedMiddlewa
 from swarmlet.model.volumes import CopyReport, CopyRole, SnapshotInfo
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import ACTIVATED_KEPT_MAX
+from swarmlet.workloads.controllers.stacks.lifecycle import ACTIVATED_KEPT_MAX
 from tests.features.deployments.deployment_builders import STACK
 from tests.features.deployments.test_restores import (
     DATA,

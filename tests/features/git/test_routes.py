@@ -13,7 +13,7 @@ from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.git import GIT_SOURCES, PreviewOptions
 from swarmlet.model.ids import StackName
 from swarmlet.model.transaction import build_write
-from swarmlet.workloads.controllers.stacks.deployments import create_deployment
+from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import TOKEN
 from tests.dataplane.ingress.ingress_builders import AUTHORITY

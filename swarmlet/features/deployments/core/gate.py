@@ -21,7 +21,7 @@ from swarmlet.model.rehearsals import RehearsalOutcome
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.controllers.stacks.deployments import build_end, prune_attempts
+from swarmlet.workloads.controllers.stacks.lifecycle import build_end, prune_attempts
 
 WAITING_MAX = 10
 """How many deployments of a stack may be building, queued, rehearsing or held at once."""

@@ -13,7 +13,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from swarmlet.features.deployments.core import conversions, losses, overlap, quiescence
+from swarmlet.features.deployments.core import conversions, overlap, quiescence
+from swarmlet.features.deployments.core.outcome import update_outcome
 from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
 from swarmlet.features.deployments.core.saved_data import maintain_saved_data
 from swarmlet.features.volumes.core.cluster import is_data_lost
@@ -31,25 +32,20 @@ from swarmlet.model.deployments import (
     SnapshotRef,
     WatchStep,
 )
-from swarmlet.model.ids import StackName, is_rehearsal
+from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_time
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
+from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, OperationKind, OperationStep, VolumeOperation
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import login_changes
 from swarmlet.workloads.controllers.stacks import rollback
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import (
-    Verdict,
-    build_end,
-    find_failed_task,
-    judge_rollouts,
-    list_services,
-)
+from swarmlet.workloads.controllers.stacks.deployments import Verdict, list_services
+from swarmlet.workloads.controllers.stacks.lifecycle import build_end, build_status
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 from swarmlet.workloads.memory.record import build_memory_deletions
 
@@ -138,7 +134,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
             yield _follow_rollback(inputs, stored)
         is_held = deployment.status is DeploymentStatus.HELD
         if is_held and (_has_awaited_data_returned(inputs, deployment) or _has_rival_withdrawn(state, deployment)):
-            yield _build_status(stored, deployment.with_status(DeploymentStatus.QUEUED, inputs.now))
+            yield build_status(stored, deployment.with_status(DeploymentStatus.QUEUED, inputs.now))
         # A rehearsal tries a deployment on a temporary clone of the stack, which is removed afterwards.
         clone = deployment.rehearsal.clone if deployment.rehearsal else ""
         if clone in state.stacks and deployment.status is not DeploymentStatus.REHEARSING:
@@ -155,7 +151,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
     elif current.value.status is DeploymentStatus.ROLLING_BACK:
         yield _undo(inputs, current)
     elif current.value.has_started:
-        yield _judge(inputs, current, observed)
+        yield update_outcome(inputs, current, observed)
 
 
 def _has_rival_withdrawn(state: ClusterState, deployment: Deployment) -> bool:
@@ -186,55 +182,6 @@ def _expire_orphans(inputs: ReconcileInput, stack: StackName) -> Transaction | N
     if not is_old or any(stored.value.origin is Origin.GIT for stored in history):
         return None
     return merge_all((stored.build_delete() for stored in history), f"forget the attempts to create {stack}")
-
-
-def _judge(inputs: ReconcileInput, stored: Versioned[Deployment], observed: Verdict | None) -> Transaction | None:
-    """Return the transaction that updates the status of a stack's current deployment, or None if it stays the same.
-
-    There are two sources. The stored records of its rollouts come first. Unless they show a failure, `observed`
-    decides, which is the verdict from the services' live health.
-    """
-    deployment = stored.value
-    verdict = judge_rollouts(inputs.state, deployment)
-    has_stalled = False
-    # `observed` is ignored if a rollout has failed or was aborted, and once the deployment has become healthy.
-    if verdict.status in (DeploymentStatus.HEALTHY, DeploymentStatus.ROLLING_OUT):
-        if observed is None or deployment.status is DeploymentStatus.HEALTHY:
-            return None
-        # The services can look healthy before their rollouts have completed.
-        is_early = observed.status is DeploymentStatus.HEALTHY and verdict.status is not DeploymentStatus.HEALTHY
-        # After a stall the services keep trying, so only their success is news.
-        is_still_stalled = deployment.has_stalled and observed.status is not DeploymentStatus.HEALTHY
-        # A crashing task is briefly ready after each restart. Following that would add two timeline entries per crash.
-        is_step_back = deployment.status is DeploymentStatus.OBSERVING and observed.status.is_rolling_out
-        if is_early or is_still_stalled or is_step_back:
-            return None
-        verdict = observed
-        has_stalled = observed.status is DeploymentStatus.FAILED
-
-    reason = verdict.reason[:REASON_CHARS_MAX]
-    if (verdict.status, reason) == (deployment.status, deployment.reason):
-        return None
-    # A rehearsal's clone keeps its failed tasks, so that they can be examined.
-    can_roll_back = inputs.state.last_healthy_deployment(deployment) is not None and not is_rehearsal(deployment.stack)
-    status = DeploymentStatus.ROLLING_BACK if verdict.needs_rollback and can_roll_back else verdict.status
-    judged = deployment.with_status(status, inputs.now, reason=reason, has_stalled=has_stalled)
-    if status is DeploymentStatus.ROLLING_BACK:
-        judged = judged.model_copy(update={"failed_task": find_failed_task(inputs.state, inputs.observed, deployment)})
-    if status is DeploymentStatus.HEALTHY:
-        judged = judged.model_copy(update={"image_ids": losses.list_unpinned_image_ids(inputs, deployment.stack)})
-    if not deployment.is_rollback:
-        notes = _describe_data_changes(inputs, judged) if status is DeploymentStatus.FAILED else ()
-        judged = judged.model_copy(update={"notes": notes})
-    return _build_status(stored, judged)
-
-
-def _describe_data_changes(inputs: ReconcileInput, deployment: Deployment) -> tuple[str, ...]:
-    """Return the note that offers a failed deployment's snapshot, if it has one and a new task may have run."""
-    started_names = rollback.list_possible_writers(inputs.state, inputs.observed, [deployment])
-    if not deployment.snapshots or not started_names or inputs.state.last_healthy_deployment(deployment) is None:
-        return ()
-    return (rollback.describe_changed_data(deployment, started_names),)
 
 
 def _undo(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
@@ -340,7 +287,7 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
     # There is no rollback, so the deployment fails with `notes` saying why. Its rollouts keep trying. Without
     # `has_stalled`, the next observation would replace this outcome and its reason.
     failed = deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes, has_stalled=True)
-    failure = _build_status(stored, failed)
+    failure = build_status(stored, failed)
     # Its services may have been stopped for a restore that has then failed. Those without a snapshot stay on hold.
     return failure.merge(build_hold_release(state, deployment.stack, inputs.now)) if deployment.has_started else failure
 
@@ -350,20 +297,16 @@ def _follow_rollback(inputs: ReconcileInput, stored: Versioned[Deployment]) -> T
     deployment = stored.value
     stored_rollback = inputs.state.deployments[deployment.stack].get(deployment.rolled_back_by)
     if stored_rollback is None:
-        return _build_status(stored, deployment.with_status(DeploymentStatus.FAILED, inputs.now))
+        return build_status(stored, deployment.with_status(DeploymentStatus.FAILED, inputs.now))
     reversal = stored_rollback.value
     if not reversal.status.is_outcome:
         return None
     if reversal.status in (DeploymentStatus.HEALTHY, DeploymentStatus.NOT_STARTED):
         ended = deployment.with_status(DeploymentStatus.ROLLED_BACK, inputs.now, notes=reversal.notes)
-        return _build_status(stored, ended)
+        return build_status(stored, ended)
     note = f"its rollback to deployment {reversal.rollback_to} has not become healthy either: {reversal.reason}"
     notes = (note[:REASON_CHARS_MAX], *reversal.notes)
-    return _build_status(stored, deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes))
-
-
-def _build_status(stored: Versioned[Deployment], updated: Deployment) -> Transaction:
-    return build_write(updated, stored, f"deployment {updated.number} of {updated.stack}: {updated.status}")
+    return build_status(stored, deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes))
 
 
 def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
@@ -495,14 +438,14 @@ def _fail_snapshot(inputs: ReconcileInput, stored: Versioned[Deployment], error:
     failed = stored.value.with_status(
         DeploymentStatus.ROLLING_BACK, inputs.now, reason=reason, snapshots={}, operations=()
     )
-    return _build_status(stored, failed)
+    return build_status(stored, failed)
 
 
 def _convert_or_start(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction:
     """Let the services of a deployment start, unless it has data to convert first."""
     if not stored.value.conversions:
         return _build_start(inputs, stored)
-    return _build_status(stored, stored.value.with_status(DeploymentStatus.CONVERTING, inputs.now, operations=()))
+    return build_status(stored, stored.value.with_status(DeploymentStatus.CONVERTING, inputs.now, operations=()))
 
 
 def _advance_conversion(
@@ -532,7 +475,7 @@ def _fail_conversion(inputs: ReconcileInput, stored: Versioned[Deployment], erro
     failed = stored.value.with_status(
         DeploymentStatus.ROLLING_BACK, inputs.now, reason=reason, snapshots={}, operations=()
     )
-    return _build_status(stored, failed)
+    return build_status(stored, failed)
 
 
 def _advance_restore(
@@ -598,7 +541,7 @@ def _fail_restore(inputs: ReconcileInput, stored: Versioned[Deployment], error: 
 def _build_start(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction:
     """Let the services of a deployment start."""
     started = stored.value.with_status(DeploymentStatus.ROLLING_OUT, inputs.now, operations=(), applied_at=inputs.now)
-    return _build_status(stored, started).merge(build_hold_release(inputs.state, started.stack, inputs.now))
+    return build_status(stored, started).merge(build_hold_release(inputs.state, started.stack, inputs.now))
 
 
 def _find_operations(state: ClusterState, deployment: Deployment) -> list[VolumeOperation]:

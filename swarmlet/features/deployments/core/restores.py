@@ -37,7 +37,7 @@ from swarmlet.model.volume_claims import VolumeUsage, list_written_volumes
 from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKind, Volume, VolumeOptions
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import login_changes
-from swarmlet.workloads.controllers.stacks import deployments, rollback
+from swarmlet.workloads.controllers.stacks import deployments, lifecycle, rollback
 
 
 class ImportedStack(NamedTuple):
@@ -259,7 +259,7 @@ def build_restore_start(inputs: ReconcileInput, plan: RestorePlan, *, force: boo
     restores = list(_build_operations(inputs, plan, force=force))
     ids = tuple(restore.operation.id for restore in restores)
     pending = plan.deployment.with_status(DeploymentStatus.RESTORING, inputs.now, operations=ids)
-    steps = [build_write(pending, None), *deployments.prune_attempts(state, stack)]
+    steps = [build_write(pending, None), *lifecycle.prune_attempts(state, stack)]
     for restore in restores:
         steps += [restore.transaction, build_restore_marks(state, restore.operation)]
 
@@ -369,7 +369,7 @@ def _plan_imported_deployment(
         "commit_author": target.commit_author,
         "rollback_to": target.number if is_in_history(inputs.state, target) else 0,
     }
-    return deployments.create_deployment(inputs.state, target.stack, author, inputs.now).model_copy(update=fields)
+    return lifecycle.create_deployment(inputs.state, target.stack, author, inputs.now).model_copy(update=fields)
 
 
 def _build_operations(inputs: ReconcileInput, plan: RestorePlan, *, force: bool) -> Iterator[NewOperation]:

@@ -52,7 +52,8 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import create_deployment, list_services
+from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.encryption.variables import build_variables_restore

@@ -18,7 +18,7 @@ from swarmlet.model.git import GIT_ATTEMPTS, GIT_PRINCIPAL_PREFIX, GIT_SOURCES, 
 from swarmlet.model.ids import StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
-from swarmlet.workloads.controllers.stacks.deployments import build_end, create_deployment
+from swarmlet.workloads.controllers.stacks.lifecycle import build_end, create_deployment
 
 ATTEMPTS_MAX = 8
 FIRST_RETRY_S = 15.0

@@ -46,7 +46,7 @@ from swarmlet.workloads.controllers import dependencies
 from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
 from swarmlet.workloads.controllers.services import revision_history
-from swarmlet.workloads.controllers.stacks import deployments
+from swarmlet.workloads.controllers.stacks import deployments, lifecycle
 from swarmlet.workloads.controllers.stacks.image_pins import remember_removed_images
 from swarmlet.workloads.controllers.stacks.snapshot_scope import select_snapshot_volumes
 from swarmlet.workloads.controllers.stacks.stopping import restart_rollout_deadlines
@@ -115,7 +115,7 @@ def build_deploy(
             deployments.check_volumes_are_idle(state, stack)
         deployment = _describe_deployment(state, stack, new_services, now, release)
         new_services = {id_: _with_hold(service, deployment, release) for id_, service in new_services.items()}
-        record_write = deployments.build_activation(state, deployment, now)
+        record_write = lifecycle.build_activation(state, deployment, now)
     elif release.source and (release.source, release.is_edit) != (current.value.source, current.value.is_edit):
         # The Compose files have changed but yield the same services, so only update the stored copy of the files.
         record_write = current.build_update(source=release.source, is_edit=release.is_edit)
@@ -285,7 +285,7 @@ def _describe_deployment(
 
     # Deployment numbers restart when a stack is removed and redeployed, but its volumes keep their snapshots. The
     # store's revision counter keeps the snapshot name unique.
-    deployment = release.deployment or deployments.create_deployment(state, stack, release.author, now)
+    deployment = release.deployment or lifecycle.create_deployment(state, stack, release.author, now)
     snapshot_name = f"{DEPLOY_SNAPSHOT_PREFIX}{deployment.number}-{state.revision}"
     if volumes:
         status = DeploymentStatus.SNAPSHOTTING

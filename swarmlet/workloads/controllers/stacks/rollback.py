@@ -42,7 +42,7 @@ from swarmlet.workloads.controllers.services.upgraded_data import (
     may_have_upgraded_files,
     predates_conversion,
 )
-from swarmlet.workloads.controllers.stacks import deployments
+from swarmlet.workloads.controllers.stacks import deployments, lifecycle
 from swarmlet.workloads.controllers.stacks.commands import admit_stack, build_service_writes
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 from swarmlet.workloads.stack_isolation import restrict_earlier_stack
@@ -105,7 +105,7 @@ def apply_deployment(state: ClusterState, deployment: Deployment) -> ClusterStat
     for name, spec in deployment.services.items():
         id_ = service_id(stack, name)
         services[id_] = Service(id=id_, stack=stack, spec=spec, revision=spec.template.revision())
-    activation = deployments.build_activation(state, deployment, deployment.created_at)
+    activation = lifecycle.build_activation(state, deployment, deployment.created_at)
     return state.after(build_service_writes(state, stack, services).merge(activation))
 
 
@@ -183,7 +183,7 @@ def plan_rollback(
         "rollback_to": target.number,
         "notes": tuple(notes),
     }
-    return deployments.create_deployment(state, target.stack, author, now).model_copy(update=fields)
+    return lifecycle.create_deployment(state, target.stack, author, now).model_copy(update=fields)
 
 
 def build_rollback(state: ClusterState, deployment: Deployment, now: float, why: str = "requested") -> Transaction:
@@ -248,10 +248,10 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
         operations=(),
     )
     steps = [guards, build_service_writes(state, stack, new_services), *rollout_starts]
-    steps.append(deployments.build_activation(state, activated, now))
+    steps.append(lifecycle.build_activation(state, activated, now))
     # An automatic rollback leaves waiting deployments alone, since one of them may be the fix.
     if not is_automatic:
-        steps.append(deployments.build_supersession(state, activated, now))
+        steps.append(lifecycle.build_supersession(state, activated, now))
     transaction = merge_all(steps)
     target = f"deployment {deployment.rollback_to}" if deployment.rollback_to else "a saved deployment"
     return replace(transaction, reason=f"{stack} back to {target}: {why}"[:REASON_CHARS_MAX])
@@ -278,7 +278,7 @@ def record_service_rollback(
         if other.id != id_ and is_unfinished:
             inherited[other.spec.name] = other.revision
 
-    deployment = deployments.create_deployment(state, stack, author, now).with_status(
+    deployment = lifecycle.create_deployment(state, stack, author, now).with_status(
         DeploymentStatus.ROLLING_OUT,
         now,
         services=deployments.index_specs_by_name(services),
@@ -289,8 +289,8 @@ def record_service_rollback(
         inherited=tuple(inherited),
         rolled_back_service=service.spec.name,
     )
-    activation = deployments.build_activation(state, deployment, now)
-    return service_rollback.merge(activation).merge(deployments.build_supersession(state, deployment, now))
+    activation = lifecycle.build_activation(state, deployment, now)
+    return service_rollback.merge(activation).merge(lifecycle.build_supersession(state, deployment, now))
 
 
 def refuse(stack: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> AdmissionError:

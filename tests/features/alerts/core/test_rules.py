@@ -24,7 +24,7 @@ from swarmlet.model.spec import DependencyCondition, Resources, RestartPolicy
 from swarmlet.model.transaction import build_write
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
-from swarmlet.workloads.controllers.stacks.deployments import create_deployment
+from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
 from swarmlet.workloads.controllers.stacks.stopping import StackAction, build_action
 from tests.workloads.controllers import certificates_builders
 from tests.workloads.controllers.controllers_builders import (
