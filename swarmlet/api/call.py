@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 VIEW_LOCK = web.AppKey("one view at a time", asyncio.Lock)
 Planner = Callable[["Call", Transaction, "ParsedStack | None", bool], Awaitable[PlanView]]
 PLANNER = web.AppKey[Planner]("planner")
-"""Simulates the effects of a transaction for dry runs. The stacks feature sets it."""
+"""Simulates the effects of a transaction for dry runs. The deployments feature sets it."""
 COMMIT_REASON = web.RequestKey("reason of the transaction", str)
 REVEALS_CREDENTIALS = web.RequestKey("the response holds credentials", bool)
 DESCRIBES_THIS_NODE = web.RequestKey("no other node can give this response", bool)

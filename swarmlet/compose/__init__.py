@@ -2,7 +2,7 @@
 
 Source: https://github.com/compose-spec/compose-spec. Parsing does no I/O, but a file of the maximum size takes a few
 seconds, and hostile input may take longer, so the agent parses in a child process
-(`features.stacks.deploy.parser_process`).
+(`features.deployments.plan.parser_process`).
 """
 
 from swarmlet.compose.parse_context import (

@@ -1,6 +1,6 @@
 """Where a stack's services go without a variable, and which env files they read.
 
-The parser only reports this. A deploy compares it with the current deployment (`features.stacks.deploy.lost_values`).
+The parser only reports this. A deploy compares it with the current deployment (`deployments.plan.lost_values`).
 """
 
 from collections import defaultdict

@@ -441,7 +441,7 @@ class TaskTemplate(FrozenModel):
     lease_s: float = Field(default=LEASE_S, ge=LEASE_MIN_S, le=LEASE_S)
     """The duration of the task's lease, if it needs one: the shortest that the service or its volumes declare."""
     salt: PublicKeyMaterial = ""
-    """Random, so that the public revision hash reveals nothing about secrets in the template (see `stacks.deploy`)."""
+    """Random, so that the public revision hash reveals nothing about secrets in the template."""
 
     @property
     def forbids_new_privileges(self) -> bool:

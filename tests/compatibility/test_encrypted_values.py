@@ -9,8 +9,8 @@ import pytest
 
 from recordings.versions import Version, load_versions
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.features.deployments.inputs import Inputs
-from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.deployments.plan.inputs import Inputs
+from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Rehearsal
 from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.repositories import RepositoryPlace

@@ -22,7 +22,7 @@ RUN = """
 : >release/packages  # Podman cannot run here
 # Emulation takes about 25 times the CPU time.
 sed -i "s/cpu_s=20.0/cpu_s=500.0/; s/timeout_s=120.0/timeout_s=900.0/" \\
-  release/swarmlet/features/stacks/deploy/parser_process.py
+  release/swarmlet/features/deployments/plan/parser_process.py
 sh release/install.sh
 ip link set lo up
 swarmlet agent --config single.toml --set runtime.kind=process &

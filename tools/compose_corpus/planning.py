@@ -8,8 +8,8 @@ from msgspec import Struct
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.compose import CachingLookup, ComposeError, ComposeInputs, ParsedStack, check_stack, parse_stack
+from swarmlet.features.deployments.plan.bundles import BundleWrites
 from swarmlet.features.secrets.changes import SecretWrites
-from swarmlet.features.stacks.deploy.bundles import BundleWrites
 from swarmlet.model.bundles import Bundle, BundleRequest, PathKind
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId, StackName, service_id

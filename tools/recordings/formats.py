@@ -45,7 +45,7 @@ GOSSIPED = {
 """The gossiped models, by record key or key prefix."""
 ENCRYPTED_TYPES = {
     "api.schema.stacks": "DeployRequest",
-    "features.deployments.inputs": "_StoredInputs",
+    "features.deployments.plan.inputs": "_StoredInputs",
     "model.alerts": "ReceiverAddress",
     "model.git": "PrivateGitKeys",
     "workloads.encryption.sources": "StackSource",
@@ -78,6 +78,8 @@ OTHER_TYPES = {
     "node.exec.frames": "FrameType",
 }
 """The types in files, in other encrypted values and on streams, which no declaration names, by module."""
+RECORDED_MODULES = {"features.deployments.plan.inputs": "features.deployments.inputs"}
+"""The names by which the recordings know the modules that have moved. A module's path is no part of a format."""
 GOSSIP_SAMPLES = (
     gossip.Ping(1, "a"),
     gossip.PingRequest(1, "a", Address("10.0.0.1", 2)),
@@ -99,8 +101,9 @@ def collect_schema() -> Schema:
         schema.add(f"gossip record {key}", model)
     for label, types in (("encrypted", ENCRYPTED_TYPES), ("encoded", OTHER_TYPES)):
         for module, names in types.items():
+            recorded_module = RECORDED_MODULES.get(module, module)
             for name in names.split():
-                schema.add(f"{label} {module} {name}", getattr(import_module(f"swarmlet.{module}"), name))
+                schema.add(f"{label} {recorded_module} {name}", getattr(import_module(f"swarmlet.{module}"), name))
     _add_codecs(schema)
     _add_endpoints(schema)
     package = Path(swarmlet.__file__).parent

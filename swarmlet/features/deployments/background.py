@@ -9,11 +9,11 @@ from swarmlet.api.transactions import TooManyConflicts, commit_change
 from swarmlet.cluster.duty import INTERRUPTED, Term
 from swarmlet.cluster.pki.vault import NoDataKey
 from swarmlet.cluster.raft.leader_calls import TooManyWrites
-from swarmlet.features.deployments.core.gate import refuse
 from swarmlet.features.deployments.core.log import LineKind, LogEvent
-from swarmlet.features.deployments.inputs import load_inputs
 from swarmlet.features.deployments.logs import DeploymentLogs
-from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.deployments.plan.gate import refuse
+from swarmlet.features.deployments.plan.inputs import load_inputs
+from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.redaction import Redactor, label_variables
 from swarmlet.model.state import ClusterState

@@ -11,9 +11,9 @@ if TYPE_CHECKING:
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
     from swarmlet.features.deployments.component import DeploymentsComponent
-    from swarmlet.features.deployments.routes import history, requests, restores, rollbacks
+    from swarmlet.features.deployments.routes import dry_runs, history, requests, restores, rollbacks
 
-    routes = [history.routes, requests.routes, restores.routes, rollbacks.routes]
+    routes = [dry_runs.routes, history.routes, requests.routes, restores.routes, rollbacks.routes]
     return AgentParts(routes=routes, components=[DeploymentsComponent])
 
 
@@ -36,11 +36,13 @@ DEPLOYMENTS = Feature(
         "commands.docker_volumes",
         "commands.sent_paths",
         "commands.watching",
-        "core.gate",
         "core.log",
         "endpoints",
-        "inputs",
         "logs",
-        "planning",
+        "plan.access",
+        "plan.gate",
+        "plan.inputs",
+        "plan.only_images",
+        "plan.planning",
     ),
 )

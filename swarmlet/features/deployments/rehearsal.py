@@ -25,7 +25,7 @@ from swarmlet.features.deployments.core import obstacles
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import BlockedAttempts, Obstacle
 from swarmlet.features.deployments.core.rollbacks import changes_services, list_kept_services
-from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.rehearsal_clone import RehearsalClone
 from swarmlet.features.rehearsals.activity import ActivityMeter
 from swarmlet.features.rehearsals.core import comparison, verdicts

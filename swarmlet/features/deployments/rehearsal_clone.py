@@ -29,11 +29,11 @@ from swarmlet.features.deployments.core.downtime import DowntimeMeter
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import Obstacle
 from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
-from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.deployments.plan.planning import Planner
+from swarmlet.features.deployments.plan.release import require_credential
 from swarmlet.features.diagnosis.stack_verdict import diagnose_stack
 from swarmlet.features.logs.component import LogsComponent
 from swarmlet.features.logs.endpoints import LogSearchQuery
-from swarmlet.features.stacks.deploy.release import require_credential
 from swarmlet.features.stacks.overrides import build_overrides
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack

@@ -11,8 +11,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.deployments.core import gate
-from swarmlet.features.stacks.deploy.access import find_lost_protection
+from swarmlet.features.deployments.plan import gate
+from swarmlet.features.deployments.plan.access import find_lost_protection
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Risk, RiskKind, find_undone
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.state import ClusterState

@@ -1,11 +1,11 @@
 """Describe deployments for API responses."""
 
 from swarmlet.api.agent_context import ClusterSnapshot
-from swarmlet.api.schema.stacks import RiskView
 from swarmlet.api.service_views import rollout_view
 from swarmlet.features.deployments.core.observation import list_observed_services
 from swarmlet.features.deployments.core.progress import describe_volume_work
 from swarmlet.features.deployments.endpoints import DeploymentView
+from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.deployments import Deployment, DeploymentStatus, find_undone
 from swarmlet.model.revisions import RolloutState
@@ -43,16 +43,6 @@ def build_deployment_view(snapshot: ClusterSnapshot, deployment: Deployment, rea
         images={name: spec.template.image for name, spec in deployment.services.items()},
         snapshots=list(deployment.snapshots),
     )
-
-
-def build_risk_views(deployment: Deployment) -> list[RiskView]:
-    """Build the API representations of a deployment's risks."""
-    approvers = {approval.risk: approval.author for approval in deployment.approvals}
-    views = []
-    for risk in deployment.risks:
-        text = f"{risk.measurement} {risk.text}".lstrip()
-        views.append(RiskView.from_sources(risk, text=text, approved_by=approvers.get(risk.id, "")))
-    return views
 
 
 def _describe_pause(state: ClusterState, deployment: Deployment) -> str:

@@ -1,1 +1,1 @@
-"""Stacks and their services, jobs and tasks: deploys, plans, rollouts and logs."""
+"""Stacks and their services, jobs and tasks: their views, variables, logs and removal. `deployments` deploys them."""

@@ -10,7 +10,6 @@ from swarmlet.api.call import Call, DryRunEnded
 from swarmlet.api.container_losses import measure_containers
 from swarmlet.api.problems import NotFound
 from swarmlet.api.schema.stacks import StackRemovalReply
-from swarmlet.features.stacks.deploy.lost_values import list_supplied_names
 from swarmlet.features.stacks.endpoints import StackRemovalQuery
 from swarmlet.features.volumes.core.requests import build_delete
 from swarmlet.features.volumes.measurements import Measurements
@@ -29,6 +28,7 @@ from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 from swarmlet.network.routing.opened_routes import list_protection_losses
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.encryption.sources import load_current_source
 from swarmlet.workloads.encryption.variables import build_names_record, list_variable_losses, list_variable_names
 
 STOP_WAIT_S = 540.0
@@ -97,9 +97,8 @@ class StackRemoval:
         entry = build_activity(call.now(), stack, f"{call.principal.name} removed {stack}", kind=ActivityKind.ROLLOUT)
         if stack not in state.clones and len(state.volumes_of_stack(stack)) > len(self._deleted_volumes):
             # The next deploy gets this data, and so must not get a default in place of its password.
-            removal = removal.merge(
-                build_names_record(state, stack, list_supplied_names(state, call.agent.vault, stack))
-            )
+            source = load_current_source(state, call.agent.vault, stack)
+            removal = removal.merge(build_names_record(state, stack, source.supplied_names))
         return removal.merge(entry)
 
     def _select_volumes(self, state: ClusterState) -> list[Volume]:

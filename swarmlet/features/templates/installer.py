@@ -12,8 +12,8 @@ from swarmlet.api.call import Call, note_for_audit
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.api.transactions import commit_change, preview_change
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.deployments.inputs import Inputs
-from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.deployments.plan.inputs import Inputs
+from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.templates.core import review
 from swarmlet.features.templates.core.catalogue import Template, TemplateRefused
 from swarmlet.features.templates.core.review import Findings

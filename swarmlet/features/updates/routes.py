@@ -14,7 +14,7 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.stacks import DeployReply
 from swarmlet.errors import SwarmletError, quote_for_message
-from swarmlet.features.stacks.deploy.only_images import refuse_update
+from swarmlet.features.deployments.plan.only_images import refuse_update
 from swarmlet.features.updates import endpoints, registries
 from swarmlet.features.updates.core import policy
 from swarmlet.features.updates.core.candidates import Candidate, Group

@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.schema.stacks import ComposeFileText, DeployReply, DeployRequest
 from swarmlet.api.transactions import commit_change
-from swarmlet.features.deployments.core import gate
-from swarmlet.features.deployments.inputs import Inputs
-from swarmlet.features.deployments.planning import Planner
-from swarmlet.features.stacks.deploy.only_images import refuse_update, require_only_images
+from swarmlet.features.deployments.plan import gate
+from swarmlet.features.deployments.plan.inputs import Inputs
+from swarmlet.features.deployments.plan.only_images import refuse_update, require_only_images
+from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.updates.core import policy
 from swarmlet.features.updates.core.candidates import Candidate, Change
 from swarmlet.features.updates.core.fixes import list_fixes

@@ -14,7 +14,7 @@ from swarmlet.api.authorization import withhold_unsanitized_clones
 from swarmlet.api.transactions import commit_change
 from swarmlet.cluster.duty import INTERRUPTED, StepResult, Term
 from swarmlet.errors import SwarmletError
-from swarmlet.features.stacks.deploy.only_images import UpdateRefused, refuse_update
+from swarmlet.features.deployments.plan.only_images import UpdateRefused, refuse_update
 from swarmlet.features.updates import registries
 from swarmlet.features.updates.core import gaps, policy, variables, watches
 from swarmlet.features.updates.core.candidates import Candidate

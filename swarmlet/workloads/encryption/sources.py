@@ -93,6 +93,12 @@ class StackSource(FrozenModel):
         first_name = list(self.files)[:1]
         return select_compose_files(self.files, self.project.compose_files or first_name)
 
+    @property
+    def supplied_names(self) -> set[str]:
+        """The variables to which the request has given a value."""
+        names_with_values = {name for name, value in self.variables.items() if value}
+        return names_with_values.union(self.project.indirect_variables)
+
     def mask(self) -> "StackSource":
         """Return a copy without the values of variables and env files, or anything that looks like a credential."""
         secrets = [text for text in self.secret_texts if len(text.strip()) >= MASKED_CHARACTERS_MIN]
@@ -176,6 +182,15 @@ def _mask_env_file(text: str) -> str:
     """Return only the names in an env file or label file. Its comments go too, since they often hold earlier values."""
     lines = [f"{match['name']}={match['value'].strip() and HIDDEN}\n" for match in _ASSIGNMENT_PATTERN.finditer(text)]
     return "".join(lines)
+
+
+def load_current_source(state: ClusterState, vault: Vault, stack: StackName) -> StackSource:
+    """Return the source of a stack's current deployment. It is empty if that is not known."""
+    current = state.current_deployment(stack)
+    if current is not None and current.value.source:
+        with suppress(SecretUndecryptable):  # the key was lost in a restore, and only a deploy can repair the stack
+            return decrypt_source(state, vault, stack, current.value.source)
+    return StackSource(files={})
 
 
 def load_deployed_inputs(state: ClusterState, vault: Vault, stack: StackName) -> ProjectInputs:

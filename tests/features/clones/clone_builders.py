@@ -8,7 +8,7 @@ from swarmlet.features.backups.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.following import plan_updates
 from swarmlet.features.clones.requests import plan_clone
-from swarmlet.features.stacks.deploy.release import isolate_if_clone
+from swarmlet.features.deployments.plan.release import isolate_if_clone
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.ids import StackName
 from swarmlet.model.spec import ServiceSpec, StackSpec

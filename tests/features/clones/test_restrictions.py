@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.clones.lifecycle import advance_clones
-from swarmlet.features.stacks.deploy.release import isolate_if_clone
+from swarmlet.features.deployments.plan.release import isolate_if_clone
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.policy import PolicyException, SecurityLevel, SecurityPolicy

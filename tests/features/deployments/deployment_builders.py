@@ -9,12 +9,12 @@ from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.service_views import service_view
 from swarmlet.cluster.duty import DutyCounters, Term
 from swarmlet.features.deployments.background import Background
-from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.observation import Observer, list_observed_services
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
 from swarmlet.features.deployments.core.traffic import Answers, Examination, build_answer, find_inquiry
 from swarmlet.features.deployments.logs import DeploymentLogs
+from swarmlet.features.deployments.plan import gate
 from swarmlet.model.databases import identify_server
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NodeId, ServiceId, StackName

@@ -24,7 +24,6 @@ from swarmlet.features.backups.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.lifecycle import advance_clones
 from swarmlet.features.clones.requests import plan_clone
-from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.core.restores import (
     RestoreIntent,
@@ -35,6 +34,7 @@ from swarmlet.features.deployments.core.restores import (
 from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
 from swarmlet.features.deployments.core.timeline import Selector
 from swarmlet.features.deployments.core.traffic import Examination
+from swarmlet.features.deployments.plan import gate
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Risk, RiskKind
 from swarmlet.model.ids import NodeId, VolumeId

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from swarmlet.features.deployments.core.progress import advance_deployments
-from swarmlet.features.deployments.inputs import load_inputs
-from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.deployments.plan.inputs import load_inputs
+from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.rehearsal import build_report_record
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus

@@ -11,8 +11,8 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.features.deployments.commands.build_log import BuildLog
-from swarmlet.features.deployments.inputs import Inputs, load_inputs
-from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.deployments.plan.inputs import Inputs, load_inputs
+from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.model.access import AccessGrant, AccessRole, Credential, CredentialKind, Principal
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Rehearsal
 from swarmlet.model.ids import ServiceId, StackName

@@ -4,7 +4,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from swarmlet.features.deployments.core import gate, progress, restores
+from swarmlet.features.deployments.core import progress, restores
+from swarmlet.features.deployments.plan import gate
 from swarmlet.features.volumes.core.progress import advance_jointly
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.transaction import Transaction

@@ -5,13 +5,13 @@ from typing import Any
 import pytest
 
 from swarmlet.features.backups.core.recovery import build_notification_history
+from swarmlet.features.deployments.plan.release import require_credential
 from swarmlet.features.git.core import attempts
 from swarmlet.features.git.core.attempts import ATTEMPTS_MAX, AttemptEnded
 from swarmlet.features.git.core.planning import SourcePlan, SourcePlanner, build_attempt_removal
 from swarmlet.features.git.core.remotes import PullRequest, RemoteState
 from swarmlet.features.git.core.runs import RunResult
 from swarmlet.features.git.core.statuses import build_report, list_unreported
-from swarmlet.features.stacks.deploy.release import require_credential
 from swarmlet.model.access import CREDENTIALS, AccessGrant, Credential
 from swarmlet.model.activity import ACTIVITY
 from swarmlet.model.clones import Clone

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from lab.signing import Repository
-from swarmlet.features.deployments.inputs import load_inputs
-from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.deployments.plan.inputs import load_inputs
+from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.updates.core.watches import DAY_S
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.spec import ServiceSpec

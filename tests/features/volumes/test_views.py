@@ -5,11 +5,11 @@ import pytest
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.deployments.plan.dry_run import plan_change
 from swarmlet.features.diagnosis.core.facts import DiagnosisScope
 from swarmlet.features.diagnosis.core.findings import find_root_causes
 from swarmlet.features.diagnosis.gathering.local_facts import collect_local_facts
 from swarmlet.features.nodes.views import find_nodes
-from swarmlet.features.stacks.deploy.plan import plan_change
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.operations import build_failure, build_success
 from swarmlet.features.volumes.schema import VolumeView

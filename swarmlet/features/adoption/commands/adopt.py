@@ -27,9 +27,9 @@ from swarmlet.features.adoption.commands.recovery import describe_success, find_
 from swarmlet.features.adoption.commands.takeover import Takeover, begin_journal, plan_deploy
 from swarmlet.features.adoption.core.planning import list_placement_problems
 from swarmlet.features.adoption.endpoints import GET_HOST, HostView
+from swarmlet.features.deployments.plan.access import find_unread_rules
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.projects.commands.names import find_project
-from swarmlet.features.stacks.deploy.access import find_unread_rules
 from swarmlet.features.volumes.commands.operations import confirm_data_loss
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.features.volumes.storage.errors import NotEnoughSpace

@@ -16,12 +16,12 @@ from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequ
 from swarmlet.api.transactions import commit_change, preview_change
 from swarmlet.errors import quote_for_message
 from swarmlet.features.deployments import endpoints
-from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.endpoints import ApprovalRequest, BuildEnd, BuildOutput, OpenReply
-from swarmlet.features.deployments.inputs import Inputs
 from swarmlet.features.deployments.logs import DeploymentLogs
-from swarmlet.features.deployments.planning import Planner
-from swarmlet.features.deployments.views import build_risk_views
+from swarmlet.features.deployments.plan import gate
+from swarmlet.features.deployments.plan.inputs import Inputs
+from swarmlet.features.deployments.plan.planning import Planner
+from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.features.secrets.changes import parse_secret_value
 from swarmlet.model.access import Permission
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, Rehearsal

@@ -8,9 +8,9 @@ from swarmlet.api.routes import Routes
 from swarmlet.features.deployments import endpoints
 from swarmlet.features.deployments.core import rollbacks
 from swarmlet.features.deployments.endpoints import StackRollbackReply, StackRollbackRequest
+from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.features.deployments.rollback_gate import gate_rollback
 from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
-from swarmlet.features.deployments.views import build_risk_views
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.state import ClusterState

@@ -8,7 +8,7 @@ Invariants:
 
 from collections.abc import Iterator
 
-from swarmlet.features.deployments.core import gate
+from swarmlet.features.deployments.plan import gate
 from swarmlet.features.git.core.remotes import GitFailed
 from swarmlet.features.git.core.runs import RUN_TIMEOUT_S, SUMMARY_CHARACTERS_MAX, RunResult
 from swarmlet.model.access import CREDENTIALS, AccessGrant, AccessRole, Credential, CredentialKind, Permission

@@ -4,18 +4,16 @@ import asyncio
 import re
 from collections.abc import Sequence
 from secrets import token_hex
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 
 from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import ClusterSnapshot
-from swarmlet.api.call import PLANNER, Call
+from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema.services import ServiceState, ServiceView
 from swarmlet.api.schema.stacks import (
     DeliveryView,
-    PlanView,
     SelectionReply,
     ServiceSelection,
     StackRemovalReply,
@@ -26,8 +24,6 @@ from swarmlet.api.schema.stacks import (
 )
 from swarmlet.api.service_views import service_view
 from swarmlet.features.stacks import endpoints
-from swarmlet.features.stacks.deploy.plan import plan_change
-from swarmlet.features.stacks.deploy.volume_changes import refresh_sizes
 from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
 from swarmlet.features.stacks.removal import StackRemoval
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal
@@ -45,9 +41,6 @@ from swarmlet.workloads.encryption.variables import (
     list_variable_losses,
     list_variable_names,
 )
-
-if TYPE_CHECKING:
-    from swarmlet.compose import ParsedStack
 
 routes = Routes()
 
@@ -198,15 +191,3 @@ def _summarize_states(services: Sequence[ServiceView]) -> ServiceState:
     if ServiceState.STOPPED in states:
         return ServiceState.STOPPED if len(states) == 1 else ServiceState.PARTLY_STOPPED
     return ServiceState.HEALTHY
-
-
-async def _plan(call: Call, transaction: Transaction, parsed: "ParsedStack | None", reveals: bool) -> PlanView:
-    vault = call.agent.vault
-    _, plan = await call.compute_in_thread(lambda view: plan_change(view, vault, transaction, parsed, reveals))
-    await refresh_sizes(call.agent, plan.volumes)
-    return plan
-
-
-@routes.setup
-def _set_planner(app: web.Application) -> None:
-    app[PLANNER] = _plan

@@ -115,7 +115,7 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
             VolumeStore(tmp_path / "volumes"),
             node.consensus.replica,
         )
-        seeds = cast("SeedMerger", None)  # tests/features/stacks/routes/test_project_paths.py sends files
+        seeds = cast("SeedMerger", None)  # tests/features/deployments/plan/test_project_paths.py sends files
         stager = HostPathStager(lambda: replica.state, store, has_containers=False)
         table = LocalTaskTable()
         reports = LimitReports(lambda _limits: None)

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from swarmlet.api.agent_context import ClusterSnapshot
-from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_warnings
+from swarmlet.features.deployments.plan.distance_warnings import forecast_distance_warnings
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.spec import DependencyCondition, ServiceMode
 from swarmlet.workloads.controllers import ReconcileInput

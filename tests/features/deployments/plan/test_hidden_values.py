@@ -4,7 +4,7 @@ import json
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.network.routing.ingress_routes import build_ingress_rules
-from tests.features.stacks.routes.test_project_paths import Project, project  # noqa: F401
+from tests.features.deployments.plan.test_project_paths import Project, project  # noqa: F401
 
 # ruff: noqa: F811 (the fixture is imported)
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.stacks.deploy.removed_files import read_fingerprint
+from swarmlet.features.deployments.plan.removed_files import read_fingerprint
 from swarmlet.model.bundles import COMMITTED_ROLE, Bundle, PathKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.releases.versions import VERSIONED_FEATURES

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.stacks.deploy.decisions import find_replaced_edit, judge_supersession
+from swarmlet.features.deployments.plan.decisions import find_replaced_edit, judge_supersession
 from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.deployments import Deployment, Risk, RiskKind
 from swarmlet.model.ids import StackName

@@ -15,8 +15,8 @@ from typer.testing import CliRunner
 
 from swarmlet.api.agent_context import AGENT
 from swarmlet.compose import ComposeInputs, ComposeSource, parse_stack
+from swarmlet.features.deployments.plan import dry_run as plan
 from swarmlet.features.nodes.routes import nodes
-from swarmlet.features.stacks.deploy import plan
 from swarmlet.main.cli import app
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.images import UNBUILT_DIGEST

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING
 from swarmlet.api.schema.stacks import SentPathView
 from swarmlet.cluster.pki.envelope import KEY_BYTES, SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.images.catalog.health import is_bundle_lost
-from swarmlet.features.images.catalog.queries import digests_of, require_manifest
-from swarmlet.features.secrets.changes import ID_BYTES, SecretWrites
-from swarmlet.features.stacks.deploy.adopted_paths import select_sent_paths
-from swarmlet.features.stacks.deploy.removed_files import (
+from swarmlet.features.deployments.plan.adopted_paths import select_sent_paths
+from swarmlet.features.deployments.plan.removed_files import (
     EarlierListings,
     RemovedFiles,
     find_removed_files,
     read_fingerprint,
     read_index,
 )
+from swarmlet.features.images.catalog.health import is_bundle_lost
+from swarmlet.features.images.catalog.queries import digests_of, require_manifest
+from swarmlet.features.secrets.changes import ID_BYTES, SecretWrites
 from swarmlet.model.bundles import Bundle, BundleIndex, PathKind, bundle_repository
 from swarmlet.model.ids import StackName
 from swarmlet.model.images import ImageManifest

@@ -17,7 +17,7 @@ from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
     from swarmlet.compose.yaml_nodes import SourceLocation
-    from swarmlet.features.stacks.deploy.parser_process import UntrustedFiles
+    from swarmlet.features.deployments.plan.parser_process import UntrustedFiles
 
 
 async def collect_files(
@@ -31,9 +31,9 @@ async def collect_files(
 ) -> "UntrustedFiles":
     """Return the parser's input for a request."""
     # Imported here to save memory on agents that never receive a deploy.
-    await asyncio.to_thread(import_module, "swarmlet.features.stacks.deploy.parser_process")
+    await asyncio.to_thread(import_module, "swarmlet.features.deployments.plan.parser_process")
     from swarmlet.compose import ComposeInputs, ComposeSource
-    from swarmlet.features.stacks.deploy.parser_process import UntrustedFiles
+    from swarmlet.features.deployments.plan.parser_process import UntrustedFiles
 
     main_file = ComposeSource(request.filename, request.compose)
     override_files = [ComposeSource(override.filename, override.compose) for override in request.overrides]

@@ -13,7 +13,7 @@ from pydantic import Field
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.deployments.core.gate import refuse
+from swarmlet.features.deployments.plan.gate import refuse
 from swarmlet.model.access import CREDENTIALS, AccessGrant, Principal
 from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentInput, Origin
 from swarmlet.model.frozen import FrozenModel, decode, encode

@@ -17,8 +17,8 @@ from swarmlet.cluster.duty import DutyCounters, Term
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.deployments import driver
 from swarmlet.features.deployments.core.log import DeploymentLog, LineKind, LogEvent
-from swarmlet.features.deployments.inputs import load_inputs
 from swarmlet.features.deployments.logs import DeploymentLogs, StoredLog
+from swarmlet.features.deployments.plan.inputs import load_inputs
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.catalog.manifests import compute_digest
 from swarmlet.main.cli import app

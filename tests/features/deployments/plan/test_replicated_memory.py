@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.features.stacks.deploy.replicated_memory import find_unlogged_replication
+from swarmlet.features.deployments.plan.replicated_memory import find_unlogged_replication
 from swarmlet.model.ids import StackName
 from swarmlet.model.spec import ServiceSpec
 from tests.compose.compose_builders import parse

@@ -440,7 +440,7 @@ async def test_deploy_is_refused_while_an_earlier_listing_cannot_be_read(
     project.write("public/a", b"1")
     first = await project.deploy()
     await project.merge()
-    monkeypatch.setattr("swarmlet.features.stacks.deploy.removed_files.READ_TIMEOUT_S", 0)
+    monkeypatch.setattr("swarmlet.features.deployments.plan.removed_files.READ_TIMEOUT_S", 0)
     await project.deploy()  # an unchanged directory needs no listing
     project.write("public/a", b"2")
 

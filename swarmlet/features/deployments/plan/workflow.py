@@ -29,31 +29,28 @@ from swarmlet.api.service_views import describe_closed_ports, describe_nodes_pin
 from swarmlet.api.transactions import new_salt
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.errors import SwarmletError
-from swarmlet.features.images.pinning import ImagePinner
-from swarmlet.features.ingress.certificates.imports import CertificateImporter, ValidatedCertificate
-from swarmlet.features.secrets.changes import SecretWrites, encrypt_stack_files
-from swarmlet.features.stacks.deploy.access import find_lost_protection, find_unread_rules, keep_host_modes
-from swarmlet.features.stacks.deploy.adopted_paths import build_adoption_marks, omit_old_copies, select_sent_paths
-from swarmlet.features.stacks.deploy.bundles import BundleWrites, list_mounted_fingerprints
-from swarmlet.features.stacks.deploy.compose_files import add_source_locations, collect_files, parse_files
-from swarmlet.features.stacks.deploy.conversions import ConversionPlan, plan_conversions
-from swarmlet.features.stacks.deploy.displacement import choose_recorded_place, find_displaced_services
-from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_warnings
-from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_redeclared, load_mounted_values
-from swarmlet.features.stacks.deploy.empty_guards import find_empty_guards
-from swarmlet.features.stacks.deploy.lost_values import remember_variables, require_variables
-from swarmlet.features.stacks.deploy.only_images import require_no_later_change
-from swarmlet.features.stacks.deploy.release import (
+from swarmlet.features.deployments.plan.access import find_lost_protection, find_unread_rules, keep_host_modes
+from swarmlet.features.deployments.plan.adopted_paths import build_adoption_marks, omit_old_copies, select_sent_paths
+from swarmlet.features.deployments.plan.bundles import BundleWrites, list_mounted_fingerprints
+from swarmlet.features.deployments.plan.compose_files import add_source_locations, collect_files, parse_files
+from swarmlet.features.deployments.plan.conversions import ConversionPlan, plan_conversions
+from swarmlet.features.deployments.plan.displacement import choose_recorded_place, find_displaced_services
+from swarmlet.features.deployments.plan.distance_warnings import forecast_distance_warnings
+from swarmlet.features.deployments.plan.edits import Origin, complete_edit, find_redeclared, load_mounted_values
+from swarmlet.features.deployments.plan.empty_guards import find_empty_guards
+from swarmlet.features.deployments.plan.lost_values import remember_variables, require_variables
+from swarmlet.features.deployments.plan.only_images import require_no_later_change
+from swarmlet.features.deployments.plan.release import (
     describe_release,
     isolate_if_clone,
     keep_scale,
     require_credential,
 )
-from swarmlet.features.stacks.deploy.remembered import find_precedents
-from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_earlier_listings
-from swarmlet.features.stacks.deploy.replaced_files import measure_replaced_files
-from swarmlet.features.stacks.deploy.replicated_memory import find_unlogged_replication
-from swarmlet.features.stacks.deploy.risks import (
+from swarmlet.features.deployments.plan.remembered import find_precedents
+from swarmlet.features.deployments.plan.removed_files import EarlierListings, load_earlier_listings
+from swarmlet.features.deployments.plan.replaced_files import measure_replaced_files
+from swarmlet.features.deployments.plan.replicated_memory import find_unlogged_replication
+from swarmlet.features.deployments.plan.risks import (
     find_downgrades,
     find_file_deletions,
     find_moved_databases,
@@ -61,7 +58,10 @@ from swarmlet.features.stacks.deploy.risks import (
     judge_snapshot,
     merge_risks,
 )
-from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes, refresh_sizes
+from swarmlet.features.deployments.plan.volume_changes import describe_volume_changes, refresh_sizes
+from swarmlet.features.images.pinning import ImagePinner
+from swarmlet.features.ingress.certificates.imports import CertificateImporter, ValidatedCertificate
+from swarmlet.features.secrets.changes import SecretWrites, encrypt_stack_files
 from swarmlet.features.volumes.snapshot_estimates import estimate_snapshot
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.deployments import Deployment, Risk
@@ -91,7 +91,7 @@ from swarmlet.workloads.encryption.variables import decrypt_variables
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
-    from swarmlet.features.stacks.deploy.parser_process import UntrustedFiles
+    from swarmlet.features.deployments.plan.parser_process import UntrustedFiles
 
 T = TypeVar("T")
 _THREAD = ThreadPoolExecutor(1, "deploy")

@@ -12,19 +12,17 @@ A user lifts either rule for one deploy with a waiver (`StackVariables.waivers`)
 
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
-from swarmlet.model.deployments import Deployment
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import STACKS
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
-from swarmlet.workloads.encryption.sources import StackSource, decrypt_source
+from swarmlet.workloads.encryption.sources import load_current_source
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.encryption.variables import (
     build_names_record,
@@ -39,7 +37,6 @@ if TYPE_CHECKING:
 
 RULE = "unset-variables"
 NAMES_SHOWN_MAX = 50
-_NO_SOURCE = StackSource(files={})
 _COMMENT_LINE = re.compile(r"(?m)^[ \t]*#.*")
 _PLAIN_REFERENCE = re.compile(r"\$\$|\$(\w+)|\$\{(\w+)\}")
 
@@ -70,16 +67,6 @@ def remember_variables(state: ClusterState, stack: StackName, request: DeployReq
     return build_names_record(state, stack, _list_names_with_values(request.variables) | indirect_names)
 
 
-def list_supplied_names(state: ClusterState, vault: Vault, stack: StackName) -> set[str]:
-    """Return the variables to which the request of the current deployment has given a value."""
-    current = state.current_deployment(stack)
-    return _list_supplied_names(_load_source(state, vault, current.value if current else None))
-
-
-def _list_supplied_names(source: StackSource) -> set[str]:
-    return _list_names_with_values(source.variables).union(source.project.indirect_variables)
-
-
 class _Comparison:
     """The variables of a request, and those of the stack's current deployment."""
 
@@ -91,12 +78,12 @@ class _Comparison:
         self._stack = StackName(parsed.name)
         current = state.current_deployment(self._stack)
         self._current = current.value if current else None
-        self._source = _load_source(state, vault, self._current)
+        self._source = load_current_source(state, vault, self._stack)
         self._stored = decrypt_variables(state, vault, self._stack)
         self._values = self._stored | request.variables
         # A source omits the stored variables. Of those that were unset since, only the names are known.
         self._names_with_earlier_value = {
-            *_list_supplied_names(self._source),
+            *self._source.supplied_names,
             *_list_names_with_values(self._stored),
             *list_unset_names(state, self._stack),
         }
@@ -168,13 +155,6 @@ class _Comparison:
         if stored is None:
             return {}
         return decrypt_spec(self._state, self._vault, service_id, stored.value.spec).template.environment
-
-
-def _load_source(state: ClusterState, vault: Vault, deployment: Deployment | None) -> StackSource:
-    if deployment is not None and deployment.source:
-        with suppress(SecretUndecryptable):  # the key was lost in a restore, and only a deploy can repair the stack
-            return decrypt_source(state, vault, deployment.stack, deployment.source)
-    return _NO_SOURCE
 
 
 def _list_names_with_values(variables: Mapping[str, str]) -> set[str]:

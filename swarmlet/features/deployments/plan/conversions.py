@@ -15,9 +15,9 @@ from msgspec import Struct, field
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.errors import SwarmletError
+from swarmlet.features.deployments.plan.risks import find_declared_directory
 from swarmlet.features.images.environment import read_image_environment
 from swarmlet.features.images.services import ImageServices
-from swarmlet.features.stacks.deploy.risks import find_declared_directory
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.model.databases import DatabaseConversion, DatabaseKind, DatabaseLayout, may_start_server
 from swarmlet.model.deployments import Risk, RiskKind

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.features.stacks.routes.test_lost_values import DEPLOY, a_stack, deploy, write
+from tests.features.deployments.plan.test_lost_values import DEPLOY, a_stack, deploy, write
 from tests.features.stacks.routes.test_variables import Cluster, cluster
 
 __all__ = ["cluster"]

@@ -9,8 +9,8 @@ from swarmlet.api.schema.services import FieldChangeView
 from swarmlet.api.schema.stacks import ImagePlanView, PlanView, RelativeMountView, ServicePlanView, TaskPlanView
 from swarmlet.api.service_views import format_service_mode, job_progress, port_views
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.stacks.deploy.distance_warnings import distance_warnings
-from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes
+from swarmlet.features.deployments.plan.distance_warnings import distance_warnings
+from swarmlet.features.deployments.plan.volume_changes import describe_volume_changes
 from swarmlet.features.volumes.core.forecast import forecast_operations
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import SERVICES, DesiredTaskState, Service, Task

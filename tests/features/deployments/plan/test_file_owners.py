@@ -18,8 +18,8 @@ from swarmlet.model.volume_claims import path_label
 from swarmlet.model.volumes import Volume
 from swarmlet.workloads.seeds import ADOPTION_MESSAGE
 from tests.api.api_builders import NODE
+from tests.features.deployments.plan.test_project_paths import Project, project  # noqa: F401
 from tests.features.projects.test_origins import git
-from tests.features.stacks.routes.test_project_paths import Project, project  # noqa: F401
 from tests.features.volumes.trees import read_tree, write_tree
 
 # ruff: noqa: F811 (the fixture is imported)

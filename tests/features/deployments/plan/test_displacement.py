@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from swarmlet.main.cli import app
 from swarmlet.model.secrets import STATE_KEYS
 from tests.api.api_builders import cli_environment
+from tests.features.deployments.plan.test_project_paths import Project, project  # noqa: F401
 from tests.features.projects.test_origins import git
-from tests.features.stacks.routes.test_project_paths import Project, project  # noqa: F401
 
 # ruff: noqa: F811 (the fixture is imported)
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from swarmlet.features.stacks.deploy.risks import merge_risks
+from swarmlet.features.deployments.plan.risks import merge_risks
 from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Service

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.schema.stacks import DeployReply
-from swarmlet.features.deployments.core import gate
-from swarmlet.features.deployments.inputs import Inputs, build_input_writes
-from swarmlet.features.deployments.views import build_risk_views
-from swarmlet.features.stacks.deploy.workflow import StackUpdate
+from swarmlet.features.deployments.plan import gate
+from swarmlet.features.deployments.plan.inputs import Inputs, build_input_writes
+from swarmlet.features.deployments.plan.risk_views import build_risk_views
+from swarmlet.features.deployments.plan.workflow import StackUpdate
 from swarmlet.model.certificates import ORDERS
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import StackName, service_id

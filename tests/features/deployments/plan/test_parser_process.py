@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet._util.limited_process import LimitedProcess
-from swarmlet.features.stacks.deploy import parser_process
+from swarmlet.features.deployments.plan import parser_process
 from tests.api.api_builders import a_single_node_agent, an_api
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
-from swarmlet.features.stacks.deploy.edits import require_edited_deployment
+from swarmlet.features.deployments.plan.edits import require_edited_deployment
 from swarmlet.model.access import CREDENTIALS, Principal
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.databases import identify_server

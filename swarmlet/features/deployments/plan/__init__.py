@@ -1,0 +1,1 @@
+"""Plan a deploy, independent of HTTP. Start with `workflow`."""
