@@ -81,8 +81,8 @@ from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services.upgraded_data import find_applied_spec
+from swarmlet.workloads.controllers.stacks.commands import apply_deployment
 from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
-from swarmlet.workloads.controllers.stacks.rollback import apply_deployment
 from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, ensure_state_key
 
 VOLUME_NAME_CHARS_MAX = 256

@@ -20,8 +20,7 @@ from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, Refus
 from swarmlet.workloads.admission.policies.inheritance import find_restrictions_to_inherit
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release
-from swarmlet.workloads.controllers.stacks.deployments import check_volumes_are_idle, list_services
-from swarmlet.workloads.controllers.stacks.rollback import require_activated
+from swarmlet.workloads.controllers.stacks.deployments import check_volumes_are_idle, list_services, require_activated
 from swarmlet.workloads.stack_isolation import DATABASE_FILE_PATTERN, Isolation
 
 # A rehearsal is a temporary clone on which a release is tried. It runs under its parent's permissions, so the number of

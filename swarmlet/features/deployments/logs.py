@@ -28,7 +28,7 @@ from swarmlet.model.deployments import DEPLOYMENTS, Deployment
 from swarmlet.model.frozen import FrozenModel, decode, encode
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.observed import Liveness
-from swarmlet.workloads.controllers.stacks.rollback import require_deployment
+from swarmlet.workloads.controllers.stacks.deployments import require_deployment
 from swarmlet.workloads.encryption import state_keys
 from swarmlet.workloads.encryption.templates import ensure_state_key
 

@@ -16,9 +16,13 @@ from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdateP
 from swarmlet.model.volumes import OperationKind, OperationStep, VolumeClass, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.services.revision_history import abort_rollout
-from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale, build_stack_removal
+from swarmlet.workloads.controllers.stacks.commands import (
+    build_deploy,
+    build_scale,
+    build_stack_removal,
+    record_service_rollback,
+)
 from swarmlet.workloads.controllers.stacks.lifecycle import ACTIVATED_KEPT_MAX
-from swarmlet.workloads.controllers.stacks.rollback import record_service_rollback
 from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, migrated, service
 from tests.workloads.controllers.controllers_builders import APP, a_stack
 from tests.workloads.controllers.volume_builders import VOLUME, begin_move, finish_move, mounting, report

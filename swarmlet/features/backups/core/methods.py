@@ -12,7 +12,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, claims_of, tasks_using
 from swarmlet.model.volumes import Volume, VolumeClass
-from swarmlet.workloads.controllers.stacks.rollback import apply_deployment
+from swarmlet.workloads.controllers.stacks.commands import apply_deployment
 
 METHODS_BY_IMAGE = {
     **dict.fromkeys(("postgres", "postgis", "pgvector"), BackupMethod.POSTGRES),

@@ -33,8 +33,7 @@ from swarmlet.model.volume_claims import find_initializing_volumes, list_written
 from swarmlet.model.volumes import OperationKind, OperationStep, Volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal, services_of_stack
-from swarmlet.workloads.controllers.stacks.deployments import list_skippable_services
-from swarmlet.workloads.controllers.stacks.rollback import require_activated
+from swarmlet.workloads.controllers.stacks.deployments import list_skippable_services, require_activated
 
 TESTS_MAX = 2
 """The number of slots for concurrent tests. Each stack runs at most one test at a time."""

@@ -44,7 +44,7 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import login_changes
 from swarmlet.workloads.controllers.stacks import rollback
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import Verdict, list_services
+from swarmlet.workloads.controllers.stacks.deployments import Verdict, list_services, refuse
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end, build_status
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 from swarmlet.workloads.memory.record import build_memory_deletions
@@ -421,7 +421,7 @@ def _check_conversions(state: ClusterState, deployment: Deployment) -> None:
     if name := min(pending & deployment.snapshots.keys(), default=""):
         failures = find_failures(state, OperationKind.MOVE, state.volumes[name].value)
         cause = f": {failures[-1].error}" if failures else ""
-        raise rollback.refuse(deployment.stack, f"has the volume {name}, which is not converted to btrfs yet{cause}")
+        raise refuse(deployment.stack, f"has the volume {name}, which is not converted to btrfs yet{cause}")
 
 
 def _build_snapshots(inputs: ReconcileInput, deployment: Deployment) -> list[NewOperation]:

@@ -38,6 +38,7 @@ from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKi
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import login_changes
 from swarmlet.workloads.controllers.stacks import deployments, lifecycle, rollback
+from swarmlet.workloads.controllers.stacks.commands import apply_deployment
 
 
 class ImportedStack(NamedTuple):
@@ -201,7 +202,7 @@ def require_deployment_of(point: RestorePoint) -> Deployment:
     if point.deployment is None:
         cause = f"No saved cluster state has the deployment that ran at {format_time(point.taken_at, 'second')}"
         remedy = "Choose a later time, or restore single volumes with --volume"
-        raise rollback.refuse(point.stack, f"cannot be restored to {point.id}. {cause}. {remedy}")
+        raise deployments.refuse(point.stack, f"cannot be restored to {point.id}. {cause}. {remedy}")
     return point.deployment
 
 
@@ -227,7 +228,7 @@ def apply_restore(
         }
         volume = new_volume(inputs, name, point.stack, options).model_copy(update=fields)
         creations.append(build_write(volume, None))
-    return rollback.apply_deployment(state.after(merge_all(creations)), deployment)
+    return apply_deployment(state.after(merge_all(creations)), deployment)
 
 
 def list_completed(after: ClusterState, point: RestorePoint, empty_volumes: Collection[str]) -> tuple[str, ...]:
@@ -255,7 +256,7 @@ def build_restore_start(inputs: ReconcileInput, plan: RestorePlan, *, force: boo
     state = inputs.state
     stack = plan.deployment.stack
     if not force and (mismatch := losses.find_code_mismatch(inputs, plan.point)):
-        raise rollback.refuse(stack, f"was not restored. {mismatch} To restore the data all the same, pass --force")
+        raise deployments.refuse(stack, f"was not restored. {mismatch} To restore the data all the same, pass --force")
     restores = list(_build_operations(inputs, plan, force=force))
     ids = tuple(restore.operation.id for restore in restores)
     pending = plan.deployment.with_status(DeploymentStatus.RESTORING, inputs.now, operations=ids)
@@ -409,7 +410,7 @@ def _batch_volumes(planned_inputs: ReconcileInput, plan: RestorePlan) -> dict[_B
         intact = [member for member in members if member.is_provisioned and not is_data_lost(planned_inputs, member)]
         if len({member.node for member in intact}) > 1:
             names = format_name_list([member.name for member in intact])
-            raise rollback.refuse(volume.stack, f"mounted {names} together then. Move them to one node first")
+            raise deployments.refuse(volume.stack, f"mounted {names} together then. Move them to one node first")
         if not volume.epoch and intact:  # it is created again, beside the rest of its group
             volume = volume.model_copy(update={"node": intact[0].node})
 

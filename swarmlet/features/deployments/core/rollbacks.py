@@ -9,6 +9,7 @@ from swarmlet.workloads.admission.refusals import require_service, require_stack
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import deployments, rollback
+from swarmlet.workloads.controllers.stacks.commands import apply_deployment, record_service_rollback
 from swarmlet.workloads.controllers.stacks.detached_data import find_detached_data
 
 DETACHED_NOTES_MAX = 10
@@ -45,9 +46,9 @@ def choose_service_target(inputs: ReconcileInput, stack: StackName, name: str, t
     state = inputs.state
     service = require_service(state, service_id(stack, name)).value
     if to is not None:
-        target = rollback.require_activated(state, stack, to, inputs.now)
+        target = deployments.require_activated(state, stack, to, inputs.now)
         if name not in target.services:
-            raise rollback.refuse(stack, f"had no service {name} in deployment {to}")
+            raise deployments.refuse(stack, f"had no service {name} in deployment {to}")
         return target
 
     # The rollback of another service has not undone this one's releases.
@@ -58,7 +59,7 @@ def choose_service_target(inputs: ReconcileInput, stack: StackName, name: str, t
         differs = spec is not None and spec.template.revision() != service.revision
         if differs and earlier.number not in undone and state.has_proven_health(earlier):
             return earlier
-    raise rollback.refuse(stack, f"has no healthy deployment with another {name}: see 'swarmlet history {stack}'")
+    raise deployments.refuse(stack, f"has no healthy deployment with another {name}: see 'swarmlet history {stack}'")
 
 
 def build_service_rollback(inputs: ReconcileInput, target: Deployment, name: str, author: str) -> Transaction | None:
@@ -72,9 +73,11 @@ def build_service_rollback(inputs: ReconcileInput, target: Deployment, name: str
     numbers = [number for number, stored in history.items() if stored.value.revision == revision]
     if not numbers:
         remedy = f"'swarmlet rollback {target.stack} --to {target.number}' returns the whole stack to it"
-        raise rollback.refuse(target.stack, f"no longer has the {name} of deployment {target.number} alone. {remedy}")
+        raise deployments.refuse(
+            target.stack, f"no longer has the {name} of deployment {target.number} alone. {remedy}"
+        )
     service_rollback = revision_history.roll_back_service(state, id_, max(numbers), inputs.now)
-    return rollback.record_service_rollback(state, service_rollback, id_, author, inputs.now)
+    return record_service_rollback(state, service_rollback, id_, author, inputs.now)
 
 
 def describe_git_pause(state: ClusterState, stack: StackName) -> list[str]:
@@ -93,12 +96,12 @@ def changes_services(state: ClusterState, planned: Deployment) -> bool:
 
 def list_kept_services(state: ClusterState, planned: Deployment) -> list[str]:
     """Return the databases that keep their new image in a planned rollback."""
-    old_specs = rollback.require_activated(state, planned.stack, planned.rollback_to, planned.created_at).services
+    old_specs = deployments.require_activated(state, planned.stack, planned.rollback_to, planned.created_at).services
     return [name for name, spec in planned.services.items() if spec.template.image != old_specs[name].template.image]
 
 
 def _describe_detached_data(state: ClusterState, planned: Deployment) -> list[str]:
     """Describe the volumes that the services would no longer mount after a rollback, as after a renamed volume."""
-    after = rollback.apply_deployment(state, planned)
+    after = apply_deployment(state, planned)
     texts = dict.fromkeys(risk.text for risk in find_detached_data(state, after, planned.stack))
     return list(texts)[:DETACHED_NOTES_MAX]

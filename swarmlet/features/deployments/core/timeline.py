@@ -45,7 +45,8 @@ from swarmlet.model.volumes import (
 )
 from swarmlet.workloads.admission import RefusalKind
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.rollback import apply_deployment, refuse, require_activated
+from swarmlet.workloads.controllers.stacks.commands import apply_deployment
+from swarmlet.workloads.controllers.stacks.deployments import refuse, require_activated
 
 UNSETTLED_STATUSES = (
     DeploymentStatus.STOPPING,

@@ -27,9 +27,13 @@ from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.images import NO_BUILD_DIGEST
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.workloads.admission.refusals import require_stack
-from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment
+from swarmlet.workloads.controllers.stacks.deployments import (
+    describe_trouble,
+    find_troubled_deployment,
+    require_activated,
+    require_deployment,
+)
 from swarmlet.workloads.controllers.stacks.diff import ChangeAction, diff_service_specs
-from swarmlet.workloads.controllers.stacks.rollback import require_activated, require_deployment
 from swarmlet.workloads.encryption.sources import decrypt_source, identify_source, load_written_values
 from swarmlet.workloads.encryption.templates import decrypt_spec
 

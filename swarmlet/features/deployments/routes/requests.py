@@ -32,8 +32,8 @@ from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.model.warnings import WarningKind
 from swarmlet.workloads.admission import RefusalKind
 from swarmlet.workloads.admission.refusals import require_stack
+from swarmlet.workloads.controllers.stacks.deployments import require_deployment
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end, create_deployment
-from swarmlet.workloads.controllers.stacks.rollback import require_deployment
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 
 routes = Routes()

@@ -18,8 +18,13 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_service
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import list_services, next_deployment_number
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback, refuse, require_activated
+from swarmlet.workloads.controllers.stacks.deployments import (
+    list_services,
+    next_deployment_number,
+    refuse,
+    require_activated,
+)
+from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.memory.recall import require_accepted
 
 routes = Routes()

@@ -29,8 +29,8 @@ from swarmlet.workloads.admission.refusals import require_service, require_stack
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.services import kept_containers, revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.controllers.stacks.commands import record_service_rollback
 from swarmlet.workloads.controllers.stacks.diff import declared_fields
-from swarmlet.workloads.controllers.stacks.rollback import record_service_rollback
 from swarmlet.workloads.encryption.sources import load_written_values
 from swarmlet.workloads.encryption.templates import decrypt_spec
 

@@ -46,6 +46,7 @@ from swarmlet.workloads.controllers import dependencies
 from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
 from swarmlet.workloads.controllers.services import revision_history
+from swarmlet.workloads.controllers.services.upgraded_data import predates_conversion
 from swarmlet.workloads.controllers.stacks import deployments, lifecycle
 from swarmlet.workloads.controllers.stacks.image_pins import remember_removed_images
 from swarmlet.workloads.controllers.stacks.snapshot_scope import select_snapshot_volumes
@@ -218,6 +219,17 @@ def build_service_writes(
     operations += _delete_services(state, removed_ids)
     operations += [Delete(ASLEEP + id_) for id_ in new_services if id_ in state.asleep]
     return Transaction((), tuple(operations))
+
+
+def apply_deployment(state: ClusterState, deployment: Deployment) -> ClusterState:
+    """Return a copy of the state in which a stack has a deployment's services, to look up their volumes in."""
+    stack = deployment.stack
+    services = {}
+    for name, spec in deployment.services.items():
+        id_ = service_id(stack, name)
+        services[id_] = Service(id=id_, stack=stack, spec=spec, revision=spec.template.revision())
+    activation = lifecycle.build_activation(state, deployment, deployment.created_at)
+    return state.after(build_service_writes(state, stack, services).merge(activation))
 
 
 def _delete_services(state: ClusterState, ids: Collection[ServiceId]) -> list[Operation]:
@@ -443,6 +455,42 @@ def build_restart(state: ClusterState, service: ServiceId, salt: str) -> Transac
     stack_spec = StackSpec(name=current.stack, services=specs)
     transaction = _build_new_revisions(state, stack_spec, DesiredChange(restarts=service))
     return replace(transaction, reason=f"restart {service}")
+
+
+def record_service_rollback(
+    state: ClusterState, service_rollback: Transaction, id_: ServiceId, author: str, now: float
+) -> Transaction:
+    """Add a deployment to the transaction that rolls one service back. Raises `AdmissionError`."""
+    stack = stack_of(id_)
+    deployments.check_volumes_are_idle(state, stack)
+    current = deployments.require_activated(state, stack, None, now)
+    after = state.after(service_rollback)
+    service = after.services[id_].value
+    services = deployments.list_services(after, stack)
+    if predates_conversion(state, service, service.spec.template):
+        cause = f"has converted the data of {service.spec.name}, which its earlier version cannot read"
+        raise deployments.refuse(stack, f"{cause}: go back with 'swarmlet restore {stack}'")
+
+    # The rollouts that the current deployment has not completed become part of the new one.
+    inherited = {}
+    for other in services:
+        is_unfinished = other.spec.name in current.changed and deployments.has_unfinished_rollout(state, other)
+        if other.id != id_ and is_unfinished:
+            inherited[other.spec.name] = other.revision
+
+    deployment = lifecycle.create_deployment(state, stack, author, now).with_status(
+        DeploymentStatus.ROLLING_OUT,
+        now,
+        services=deployments.index_specs_by_name(services),
+        source=current.source,  # no files describe this mixture, and these are the closest
+        is_edit=current.is_edit,
+        applied_at=now,
+        changed={**inherited, service.spec.name: service.revision},
+        inherited=tuple(inherited),
+        rolled_back_service=service.spec.name,
+    )
+    activation = lifecycle.build_activation(state, deployment, now)
+    return service_rollback.merge(activation).merge(lifecycle.build_supersession(state, deployment, now))
 
 
 def build_secret_rollout(state: ClusterState, stack: StackName, secret: str, value: str) -> Transaction:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from msgspec import Struct
 
 from swarmlet.model.deployments import (
+    DEPLOYMENTS,
     LAST_RELEASE_ID,
     SAVED_DATA,
     SAVED_DATA_LEVEL,
@@ -23,8 +24,9 @@ from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
+from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deploy
 
 
@@ -97,6 +99,11 @@ def is_rolled_out(state: ClusterState, service: Service) -> bool:
     return rollout is not None and rollout.state is RolloutState.DONE
 
 
+def has_unfinished_rollout(state: ClusterState, service: Service) -> bool:
+    """Return whether a running service is still rolling out its revision, for example after rolling itself back."""
+    return service.spec.job is None and not service.is_stopped and not is_rolled_out(state, service)
+
+
 def has_completed(state: ClusterState, service: Service) -> bool:
     """Return whether a service or job has run to a successful end at its current revision."""
     if service.is_skipped:
@@ -164,6 +171,34 @@ def index_specs_by_name(services: Iterable[Service]) -> dict[str, ServiceSpec]:
 def next_deployment_number(state: ClusterState, stack: StackName) -> int:
     """Return the number for a stack's next deployment."""
     return max(state.deployments.get(stack, ()), default=0) + 1
+
+
+def require_deployment(state: ClusterState, stack: StackName, number: int) -> Versioned[Deployment]:
+    """Return a deployment of a stack. Raises `AdmissionError`."""
+    history = state.deployments.get(stack, {})
+    if not history:
+        require_stack(state, stack)  # raises a better error if the whole stack is unknown
+    if number not in history:
+        available = ", ".join(map(str, sorted(history))) or "none"
+        raise refuse(stack, f"has no deployment {number} in its history; available: {available}", RefusalKind.UNKNOWN)
+    return history[number]
+
+
+def require_activated(state: ClusterState, stack: StackName, number: int | None, now: float) -> Deployment:
+    """Return a deployment that a stack has been at, by default the current one. Raises `AdmissionError`."""
+    current_number = require_stack(state, stack).value.deployment
+    deployment = require_deployment(state, stack, number or current_number).value
+    if not deployment.is_activated:
+        raise refuse(stack, f"has never run deployment {number} ({deployment.status}): see 'swarmlet history {stack}'")
+    # The stored record of the current deployment lacks changes made since its activation, such as scaling.
+    if deployment.number == current_number:
+        return refresh_deployment(state, deployment, now)
+    return deployment
+
+
+def refuse(stack: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> AdmissionError:
+    """Return the error for a rollback that is not possible. `why` follows the stack's name."""
+    return AdmissionError(AdmissionRefusal("stack-rollback", DEPLOYMENTS + stack, f"stack {stack} {why}", kind))
 
 
 def find_blocking_deployment(state: ClusterState, stack: StackName) -> Deployment | None:

@@ -14,8 +14,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.model.databases import looks_like_database
-from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
-from swarmlet.model.ids import ServiceId, StackName, service_id, stack_of
+from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState, Phase, TaskStatus
 from swarmlet.model.quantities import format_name_list
@@ -26,24 +26,20 @@ from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.stack_memory import STACK_MEMORIES, Rotation
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, Versioned, merge_all
+from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.workloads.admission import (
     EMPTY_ADMISSION_CONTEXT,
-    AdmissionError,
-    AdmissionRefusal,
     Initiator,
-    RefusalKind,
 )
-from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.services import login_changes, revision_history
 from swarmlet.workloads.controllers.services.upgraded_data import (
     may_have_started,
     may_have_upgraded_files,
-    predates_conversion,
 )
 from swarmlet.workloads.controllers.stacks import deployments, lifecycle
 from swarmlet.workloads.controllers.stacks.commands import admit_stack, build_service_writes
+from swarmlet.workloads.controllers.stacks.deployments import refuse, require_activated
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 from swarmlet.workloads.stack_isolation import restrict_earlier_stack
 
@@ -60,29 +56,6 @@ class _DataChanges(Struct, frozen=True):
     """Whether the data was restored from a time before the target deployment had finished deploying."""
 
 
-def require_deployment(state: ClusterState, stack: StackName, number: int) -> Versioned[Deployment]:
-    """Return a deployment of a stack. Raises `AdmissionError`."""
-    history = state.deployments.get(stack, {})
-    if not history:
-        require_stack(state, stack)  # raises a better error if the whole stack is unknown
-    if number not in history:
-        available = ", ".join(map(str, sorted(history))) or "none"
-        raise refuse(stack, f"has no deployment {number} in its history; available: {available}", RefusalKind.UNKNOWN)
-    return history[number]
-
-
-def require_activated(state: ClusterState, stack: StackName, number: int | None, now: float) -> Deployment:
-    """Return a deployment that a stack has been at, by default the current one. Raises `AdmissionError`."""
-    current_number = require_stack(state, stack).value.deployment
-    deployment = require_deployment(state, stack, number or current_number).value
-    if not deployment.is_activated:
-        raise refuse(stack, f"has never run deployment {number} ({deployment.status}): see 'swarmlet history {stack}'")
-    # The stored record of the current deployment lacks changes made since its activation, such as scaling.
-    if deployment.number == current_number:
-        return deployments.refresh_deployment(state, deployment, now)
-    return deployment
-
-
 def choose_target(state: ClusterState, stack: StackName, number: int | None, now: float) -> Deployment:
     """Return the deployment to roll back to, by default the last healthy one that differs. Raises `AdmissionError`."""
     if number is not None:
@@ -96,17 +69,6 @@ def choose_target(state: ClusterState, stack: StackName, number: int | None, now
     if target is None:
         raise refuse(stack, f"has no other healthy deployment to roll back to: see 'swarmlet history {stack}'")
     return target
-
-
-def apply_deployment(state: ClusterState, deployment: Deployment) -> ClusterState:
-    """Return a copy of the state in which a stack has a deployment's services, to look up their volumes in."""
-    stack = deployment.stack
-    services = {}
-    for name, spec in deployment.services.items():
-        id_ = service_id(stack, name)
-        services[id_] = Service(id=id_, stack=stack, spec=spec, revision=spec.template.revision())
-    activation = lifecycle.build_activation(state, deployment, deployment.created_at)
-    return state.after(build_service_writes(state, stack, services).merge(activation))
 
 
 def list_later_deployments(state: ClusterState, target: Deployment) -> list[Deployment]:
@@ -221,7 +183,7 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
         replaces_tasks |= (
             is_automatic and is_paused and login_changes.has_new_login(state, service, target_activated_at)
         )
-        if replaces_tasks or _has_unfinished_rollout(state, service):
+        if replaces_tasks or deployments.has_unfinished_rollout(state, service):
             changed_revisions[spec.name] = service.revision
         elif service != old_service:
             adjusted_names.append(spec.name)
@@ -255,47 +217,6 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
     transaction = merge_all(steps)
     target = f"deployment {deployment.rollback_to}" if deployment.rollback_to else "a saved deployment"
     return replace(transaction, reason=f"{stack} back to {target}: {why}"[:REASON_CHARS_MAX])
-
-
-def record_service_rollback(
-    state: ClusterState, service_rollback: Transaction, id_: ServiceId, author: str, now: float
-) -> Transaction:
-    """Add a deployment to the transaction that rolls one service back. Raises `AdmissionError`."""
-    stack = stack_of(id_)
-    deployments.check_volumes_are_idle(state, stack)
-    current = require_activated(state, stack, None, now)
-    after = state.after(service_rollback)
-    service = after.services[id_].value
-    services = deployments.list_services(after, stack)
-    if predates_conversion(state, service, service.spec.template):
-        cause = f"has converted the data of {service.spec.name}, which its earlier version cannot read"
-        raise refuse(stack, f"{cause}: go back with 'swarmlet restore {stack}'")
-
-    # The rollouts that the current deployment has not completed become part of the new one.
-    inherited = {}
-    for other in services:
-        is_unfinished = other.spec.name in current.changed and _has_unfinished_rollout(state, other)
-        if other.id != id_ and is_unfinished:
-            inherited[other.spec.name] = other.revision
-
-    deployment = lifecycle.create_deployment(state, stack, author, now).with_status(
-        DeploymentStatus.ROLLING_OUT,
-        now,
-        services=deployments.index_specs_by_name(services),
-        source=current.source,  # no files describe this mixture, and these are the closest
-        is_edit=current.is_edit,
-        applied_at=now,
-        changed={**inherited, service.spec.name: service.revision},
-        inherited=tuple(inherited),
-        rolled_back_service=service.spec.name,
-    )
-    activation = lifecycle.build_activation(state, deployment, now)
-    return service_rollback.merge(activation).merge(lifecycle.build_supersession(state, deployment, now))
-
-
-def refuse(stack: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> AdmissionError:
-    """Return the error for a rollback that is not possible. `why` follows the stack's name."""
-    return AdmissionError(AdmissionRefusal("stack-rollback", DEPLOYMENTS + stack, f"stack {stack} {why}", kind))
 
 
 def _build_service(id_: ServiceId, spec: ServiceSpec, old_service: Service | None, deployment: Deployment) -> Service:
@@ -493,11 +414,6 @@ def _with_upgraded_image(
         "restarts_with": tuple(name for name in upgraded_spec.restarts_with if name in remaining_names),
     }
     return upgraded_spec.model_copy(update=relations)
-
-
-def _has_unfinished_rollout(state: ClusterState, service: Service) -> bool:
-    """Return whether a running service is still rolling out its revision, for example after rolling itself back."""
-    return service.spec.job is None and not service.is_stopped and not deployments.is_rolled_out(state, service)
 
 
 def list_started_services(
