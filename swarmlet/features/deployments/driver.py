@@ -20,7 +20,6 @@ from swarmlet.cluster.duty import StepResult, Term
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Background, DeploymentMoved
-from swarmlet.features.deployments.core import traffic
 from swarmlet.features.deployments.core.log import LineKind, LogEvent
 from swarmlet.features.deployments.core.observation import Observer, list_observed_services
 from swarmlet.features.deployments.core.progress import advance_deployments
@@ -28,6 +27,7 @@ from swarmlet.features.deployments.endpoints import BUILD_SILENCE_S_MAX
 from swarmlet.features.deployments.logs import DeploymentLogs, name_log
 from swarmlet.features.deployments.rehearsal import rehearse
 from swarmlet.features.deployments.task_output import list_failed_tasks, read_last_lines
+from swarmlet.features.deployments.undo import traffic
 from swarmlet.features.deployments.witnesses import ask_nodes
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin
 from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy

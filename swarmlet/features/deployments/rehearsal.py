@@ -24,9 +24,9 @@ from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Backgroun
 from swarmlet.features.deployments.core import obstacles
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import BlockedAttempts, Obstacle
-from swarmlet.features.deployments.core.rollbacks import changes_services, list_kept_services
 from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.rehearsal_clone import RehearsalClone
+from swarmlet.features.deployments.undo.rollback_requests import changes_services, list_kept_services
 from swarmlet.features.rehearsals.activity import ActivityMeter
 from swarmlet.features.rehearsals.core import comparison, verdicts
 from swarmlet.features.rehearsals.core.comparison import Measurement, format_names

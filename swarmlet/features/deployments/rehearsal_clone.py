@@ -28,9 +28,10 @@ from swarmlet.features.deployments.core import obstacles
 from swarmlet.features.deployments.core.downtime import DowntimeMeter
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import Obstacle
-from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
 from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.plan.release import require_credential
+from swarmlet.features.deployments.undo.rollback import build_rollback
+from swarmlet.features.deployments.undo.rollback_requests import plan_requested_rollback
 from swarmlet.features.diagnosis.stack_verdict import diagnose_stack
 from swarmlet.features.logs.component import LogsComponent
 from swarmlet.features.logs.endpoints import LogSearchQuery
@@ -53,7 +54,6 @@ from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_off_run
 from swarmlet.workloads.controllers.stacks.commands import Release, build_stack_removal, revisions_after_deploy
 from swarmlet.workloads.controllers.stacks.deployments import has_completed, list_services
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.controllers.stacks.stopping import StackAction, build_action
 
 ATTEMPTS_MAX = 3

@@ -16,7 +16,7 @@ from swarmlet.features.backups.core.requests import (
 from swarmlet.features.backups.core.results import RunResult, build_result
 from swarmlet.features.backups.core.scheduler import plan_backups
 from swarmlet.features.backups.stack_copies import StackCopier
-from swarmlet.features.deployments.core.timeline import list_restore_points
+from swarmlet.features.deployments.undo.timeline import list_restore_points
 from swarmlet.features.volumes.core.requests import build_move
 from swarmlet.features.volumes.protection import records
 from swarmlet.features.volumes.protection.problems import STATE_OVERDUE_AFTER_S, describe_problems

@@ -24,6 +24,7 @@ from swarmlet.dataplane.ingress.policies import RequestPolicies
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 from swarmlet.dataplane.protocol.callers import is_caller_allowed
 from swarmlet.dataplane.protocol.table import ANY_PORT, Route, backend_route_key
+from swarmlet.features.deployments.undo.rollback import build_rollback, plan_rollback
 from swarmlet.model.ids import NodeId, StackName, stack_of
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.service.ingress import (
@@ -36,7 +37,6 @@ from swarmlet.model.service.ingress import (
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.spec import PublishedPort, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.network.routing.routes import RouteTable
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback, plan_rollback
 from tests.dataplane.ingress.ingress_builders import RunningIngress, a_request, a_server, an_ingress
 from tests.features.clones.clone_builders import create_clone, deploy_to_clone, follow_parents, list_specs
 from tests.network.network_builders import DEADLINE_S, an_endpoint

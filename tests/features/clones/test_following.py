@@ -7,13 +7,13 @@ import bcrypt
 import pytest
 
 from swarmlet.features.clones.following import plan_updates
+from swarmlet.features.deployments.undo.rollback import build_rollback, plan_rollback
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.services.revision_history import roll_back_service
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback, plan_rollback
 from swarmlet.workloads.encryption.state_keys import current_state_key
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.stack_isolation import route_restrictions

@@ -11,10 +11,11 @@ from swarmlet.cluster.duty import DutyCounters, Term
 from swarmlet.features.deployments.background import Background
 from swarmlet.features.deployments.core.observation import Observer, list_observed_services
 from swarmlet.features.deployments.core.progress import advance_deployments
-from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
-from swarmlet.features.deployments.core.traffic import Answers, Examination, build_answer, find_inquiry
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.deployments.plan import gate
+from swarmlet.features.deployments.undo.rollback import build_rollback
+from swarmlet.features.deployments.undo.rollback_requests import plan_requested_rollback
+from swarmlet.features.deployments.undo.traffic import Answers, Examination, build_answer, find_inquiry
 from swarmlet.model.databases import identify_server
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NodeId, ServiceId, StackName
@@ -26,7 +27,6 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import Verdict
 from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_stack
 from tests.workloads.controllers.volume_builders import VOLUME
 

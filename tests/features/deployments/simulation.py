@@ -25,16 +25,17 @@ from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.lifecycle import advance_clones
 from swarmlet.features.clones.requests import plan_clone
 from swarmlet.features.deployments.core.progress import advance_deployments
-from swarmlet.features.deployments.core.restores import (
+from swarmlet.features.deployments.plan import gate
+from swarmlet.features.deployments.undo.restores import (
     RestoreIntent,
     build_restore_start,
     plan_point_restore,
     resolve_restore,
 )
-from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
-from swarmlet.features.deployments.core.timeline import Selector
-from swarmlet.features.deployments.core.traffic import Examination
-from swarmlet.features.deployments.plan import gate
+from swarmlet.features.deployments.undo.rollback import build_rollback
+from swarmlet.features.deployments.undo.rollback_requests import plan_requested_rollback
+from swarmlet.features.deployments.undo.timeline import Selector
+from swarmlet.features.deployments.undo.traffic import Examination
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Risk, RiskKind
 from swarmlet.model.ids import NodeId, VolumeId
@@ -48,7 +49,6 @@ from swarmlet.workloads.controllers.services.revision_history import new_rollout
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, find_blocking_deployment, list_services
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end, build_supersession, create_deployment
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from tests.features.deployments.deployment_builders import answer_inquiry
 from tests.features.volumes.core.modelled_disk import Files
 from tests.features.volumes.core.simulation import SERVICE, SETTLING_S, STACK, START, Simulation, Violation, main

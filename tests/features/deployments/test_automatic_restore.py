@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.features.deployments.core.traffic import Examination
+from swarmlet.features.deployments.undo.traffic import Examination
 from swarmlet.features.deployments.witnesses import parse_examination
 from swarmlet.model.deployments import WatchStep
 from swarmlet.model.ids import NodeId, ServiceId

@@ -13,6 +13,7 @@ from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.plan.inputs import load_inputs
 from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.rehearsal import build_report_record
+from swarmlet.features.deployments.undo.rollback import build_rollback
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NO_NODE, ServiceId, StackName, VolumeId
@@ -27,7 +28,6 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.model.volumes import Volume, VolumeClass
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.encryption.variables import build_variables_change
 from swarmlet.workloads.memory.recall import list_changes

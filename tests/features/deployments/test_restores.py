@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.features.deployments.core.restores import (
+from swarmlet.features.deployments.undo.restores import (
     ImportedStack,
     RestoreIntent,
     RestorePlan,
@@ -14,8 +14,8 @@ from swarmlet.features.deployments.core.restores import (
     plan_point_restore,
     resolve_restore,
 )
-from swarmlet.features.deployments.core.rollbacks import find_repeated_rollback
-from swarmlet.features.deployments.core.timeline import RestorePoint, SavedHistory, Selector, list_restore_points
+from swarmlet.features.deployments.undo.rollback_requests import find_repeated_rollback
+from swarmlet.features.deployments.undo.timeline import RestorePoint, SavedHistory, Selector, list_restore_points
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.progress import Decisions, advance_operations
 from swarmlet.features.volumes.protection.records import records_of

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.api.agent_context import ClusterSnapshot
-from swarmlet.features.deployments.core.restores import build_restore_start, plan_point_restore
-from swarmlet.features.deployments.core.timeline import RestorePoint, Selector, list_restore_points
-from swarmlet.features.deployments.core.traffic import Examination
+from swarmlet.features.deployments.undo.restores import build_restore_start, plan_point_restore
+from swarmlet.features.deployments.undo.timeline import RestorePoint, Selector, list_restore_points
+from swarmlet.features.deployments.undo.traffic import Examination
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.protection.losses import list_retained_losses
 from swarmlet.features.volumes.views import volume_problems

@@ -4,8 +4,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from swarmlet.features.deployments.core import progress, restores
+from swarmlet.features.deployments.core import progress
 from swarmlet.features.deployments.plan import gate
+from swarmlet.features.deployments.undo import restores
 from swarmlet.features.volumes.core.progress import advance_jointly
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.transaction import Transaction

@@ -3,6 +3,7 @@
 import pytest
 
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.features.deployments.undo.detached_data import find_detached_data
 from swarmlet.features.volumes.core.requests import build_cancel, build_create
 from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
 from swarmlet.model.backups import BackupPolicy
@@ -17,7 +18,6 @@ from swarmlet.workloads.admission.volume_warnings import volume_warnings
 from swarmlet.workloads.admission.volumes import find_volumes_named
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale
-from swarmlet.workloads.controllers.stacks.detached_data import find_detached_data
 from tests.compose.compose_builders import parse, parse_error
 from tests.workloads.controllers.controllers_builders import FakeCluster, assert_refused
 

@@ -1,6 +1,6 @@
 """Decide whether a deployment whose services have started is healthy, has failed, or is still rolling out."""
 
-from swarmlet.features.deployments.core import losses
+from swarmlet.features.deployments.undo import losses, rollback
 from swarmlet.model.deployments import (
     Deployment,
     DeploymentStatus,
@@ -9,7 +9,6 @@ from swarmlet.model.ids import is_rehearsal
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks import rollback
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, find_failed_task, judge_rollouts
 from swarmlet.workloads.controllers.stacks.lifecycle import build_status
 

@@ -13,10 +13,11 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from swarmlet.features.deployments.core import conversions, overlap, quiescence
 from swarmlet.features.deployments.core.outcome import update_outcome
-from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
-from swarmlet.features.deployments.core.saved_data import maintain_saved_data
+from swarmlet.features.deployments.stages import conversions, overlap
+from swarmlet.features.deployments.stages.saved_data import maintain_saved_data
+from swarmlet.features.deployments.undo import quiescence, rollback
+from swarmlet.features.deployments.undo.restores import build_restore_start, plan_restore
 from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures, volumes_of
@@ -42,7 +43,6 @@ from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, OperationKind, Oper
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import login_changes
-from swarmlet.workloads.controllers.stacks import rollback
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, list_services, refuse
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end, build_status

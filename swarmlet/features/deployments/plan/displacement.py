@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.deployments.undo.detached_data import shorten_image
 from swarmlet.model.deployments import LAST_RELEASE_ID, SAVED_DATA, Risk, RiskKind
 from swarmlet.model.encrypted_fields import get_field_ciphertexts
 from swarmlet.model.ids import StackName
@@ -21,7 +22,6 @@ from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.workloads.controllers.stacks.deployments import has_completed, list_services
-from swarmlet.workloads.controllers.stacks.detached_data import shorten_image
 from swarmlet.workloads.encryption.sources import ProjectInputs, load_deployed_inputs, load_project_inputs
 from swarmlet.workloads.encryption.templates import decrypt_spec
 

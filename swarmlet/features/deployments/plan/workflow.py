@@ -59,6 +59,7 @@ from swarmlet.features.deployments.plan.risks import (
     merge_risks,
 )
 from swarmlet.features.deployments.plan.volume_changes import describe_volume_changes, refresh_sizes
+from swarmlet.features.deployments.undo.detached_data import find_detached_data
 from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.features.ingress.certificates.imports import CertificateImporter, ValidatedCertificate
 from swarmlet.features.secrets.changes import SecretWrites, encrypt_stack_files
@@ -83,7 +84,6 @@ from swarmlet.workloads.admission.tenancy import check_certificate_hosts, check_
 from swarmlet.workloads.admission.volume_warnings import volume_warnings
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment, list_services
-from swarmlet.workloads.controllers.stacks.detached_data import find_detached_data
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 from swarmlet.workloads.encryption.state_keys import current_state_key
 from swarmlet.workloads.encryption.templates import decrypt_spec, encrypt_templates, ensure_state_key

@@ -19,9 +19,13 @@ from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.requests import EarlierData
 from swarmlet.features.deployments import endpoints
-from swarmlet.features.deployments.core import losses, restores
-from swarmlet.features.deployments.core.restores import ImportedStack, RestoreIntent
-from swarmlet.features.deployments.core.timeline import (
+from swarmlet.features.deployments.endpoints import RestorePointView, RestoreReply, RestoreRequest, TimelineQuery
+from swarmlet.features.deployments.routes.rollbacks import check_clone_is_complete
+from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
+from swarmlet.features.deployments.undo import losses, restores
+from swarmlet.features.deployments.undo.restores import ImportedStack, RestoreIntent
+from swarmlet.features.deployments.undo.rollback import build_rollback
+from swarmlet.features.deployments.undo.timeline import (
     RestorePoint,
     SavedHistory,
     SavedVolume,
@@ -31,9 +35,6 @@ from swarmlet.features.deployments.core.timeline import (
     is_in_history,
     list_restore_points,
 )
-from swarmlet.features.deployments.endpoints import RestorePointView, RestoreReply, RestoreRequest, TimelineQuery
-from swarmlet.features.deployments.routes.rollbacks import check_clone_is_complete
-from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
 from swarmlet.features.deployments.witnesses import examine_server
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core.cluster import is_available
@@ -54,7 +55,6 @@ from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.encryption.variables import build_variables_restore
 from swarmlet.workloads.memory.recall import build_restore_memory

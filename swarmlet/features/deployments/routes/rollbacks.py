@@ -6,11 +6,12 @@ from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.features.deployments import endpoints
-from swarmlet.features.deployments.core import rollbacks
 from swarmlet.features.deployments.endpoints import StackRollbackReply, StackRollbackRequest
 from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.features.deployments.rollback_gate import gate_rollback
 from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
+from swarmlet.features.deployments.undo import rollback_requests
+from swarmlet.features.deployments.undo.rollback import build_rollback
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.state import ClusterState
@@ -24,7 +25,6 @@ from swarmlet.workloads.controllers.stacks.deployments import (
     refuse,
     require_activated,
 )
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.memory.recall import require_accepted
 
 routes = Routes()
@@ -41,7 +41,7 @@ async def roll_back_stack(call: Call[StackRollbackRequest]) -> StackRollbackRepl
         check_clone_is_complete(state, stack)
         if request.service:
             require_service(state, service_id(stack, request.service))
-        repeat = rollbacks.find_repeated_rollback(state, stack, request.service)
+        repeat = rollback_requests.find_repeated_rollback(state, stack, request.service)
         if request.to is None and repeat is not None:
             kind = "a restore" if repeat.is_restore else "a rollback"
             cause = f"Deployment {repeat.number} of {stack} is already {kind}"
@@ -66,10 +66,10 @@ def _decide_for_stack(
     call: Call[StackRollbackRequest], inputs: ReconcileInput, stack: StackName
 ) -> Decision[StackRollbackReply]:
     state = inputs.state
-    planned = rollbacks.plan_requested_rollback(inputs, stack, call.principal.name, call.body.to)
+    planned = rollback_requests.plan_requested_rollback(inputs, stack, call.principal.name, call.body.to)
     to = planned.rollback_to
-    kept_services = rollbacks.list_kept_services(state, planned)
-    if not rollbacks.changes_services(state, planned):
+    kept_services = rollback_requests.list_kept_services(state, planned)
+    if not rollback_requests.changes_services(state, planned):
         current = require_activated(state, stack, None, inputs.now)
         if kept_services and current.rollback_to != to:
             raise refuse(stack, "; ".join([f"has nothing to change for deployment {to}", *planned.notes]))
@@ -94,8 +94,8 @@ def _decide_for_service(
 ) -> Decision[StackRollbackReply]:
     state = inputs.state
     name = call.body.service
-    target = rollbacks.choose_service_target(inputs, stack, name, call.body.to)
-    transaction = rollbacks.build_service_rollback(inputs, target, name, call.principal.name)
+    target = rollback_requests.choose_service_target(inputs, stack, name, call.body.to)
+    transaction = rollback_requests.build_service_rollback(inputs, target, name, call.principal.name)
     if transaction is None:
         current = require_activated(state, stack, None, inputs.now)
         return _decide_repeat(current, target.number, f"{stack}.{name} is already as in deployment {target.number}")
@@ -107,7 +107,7 @@ def _decide_for_service(
         number=next_deployment_number(state, stack),
         to=target.number,
         summary=f"{stack}.{name} goes back to deployment {target.number}. The rest of {stack} stays as it is.",
-        notes=rollbacks.describe_git_pause(state, stack),
+        notes=rollback_requests.describe_git_pause(state, stack),
     )
     return _decide_with_risks(call, inputs, reply, transaction)
 

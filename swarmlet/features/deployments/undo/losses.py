@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from swarmlet.features.deployments.core.timeline import RestorePoint
-from swarmlet.features.deployments.core.traffic import Examination
+from swarmlet.features.deployments.undo.timeline import RestorePoint
+from swarmlet.features.deployments.undo.traffic import Examination
 from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.protection.losses import describe_replacement_loss, list_unlogged_losses
 from swarmlet.model.databases import DatabaseKind, identify_image

@@ -6,7 +6,7 @@ snapshots in the nodes' reports.
 
 from collections.abc import Iterator
 
-from swarmlet.features.deployments.core.timeline import History
+from swarmlet.features.deployments.undo.timeline import History
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.model.deployments import LAST_RELEASE_ID, SAVED_DATA, SAVED_DATA_LEVEL, Deployment, SavedData
 from swarmlet.model.ids import NodeId, StackName, VolumeId

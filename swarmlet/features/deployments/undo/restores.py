@@ -11,9 +11,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.features.backups.core.requests import build_restore_marks
-from swarmlet.features.deployments.core import losses
-from swarmlet.features.deployments.core.rollbacks import describe_git_pause
-from swarmlet.features.deployments.core.timeline import (
+from swarmlet.features.deployments.undo import losses, rollback
+from swarmlet.features.deployments.undo.rollback_requests import describe_git_pause
+from swarmlet.features.deployments.undo.timeline import (
     RestorePoint,
     SavedHistory,
     Selector,
@@ -37,7 +37,7 @@ from swarmlet.model.volume_claims import VolumeUsage, list_written_volumes
 from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKind, Volume, VolumeOptions
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import login_changes
-from swarmlet.workloads.controllers.stacks import deployments, lifecycle, rollback
+from swarmlet.workloads.controllers.stacks import deployments, lifecycle
 from swarmlet.workloads.controllers.stacks.commands import apply_deployment
 
 

@@ -5,7 +5,7 @@ service's migration. So all changed services stop together, after their new imag
 snapshot has been copied. Their specs do not change, so the next deployment overlaps again.
 """
 
-from swarmlet.features.deployments.core.quiescence import is_pulling
+from swarmlet.features.deployments.undo.quiescence import is_pulling
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, stack_of

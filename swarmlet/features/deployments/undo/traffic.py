@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from swarmlet.features.deployments.core import quiescence
+from swarmlet.features.deployments.undo import quiescence
 from swarmlet.features.volumes.core.cluster import is_available, node_name
 from swarmlet.model.deployments import Deployment, TrafficWatch, WatchStep
 from swarmlet.model.ids import NodeId, TaskId, stack_of

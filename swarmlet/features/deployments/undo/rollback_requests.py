@@ -1,5 +1,7 @@
 """Plan a user's rollback of a stack's code, or of one service's. Raises `AdmissionError`."""
 
+from swarmlet.features.deployments.undo import rollback
+from swarmlet.features.deployments.undo.detached_data import find_detached_data
 from swarmlet.model.deployments import Deployment, find_undone
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName, service_id
@@ -8,9 +10,8 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_service, require_stack
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import revision_history
-from swarmlet.workloads.controllers.stacks import deployments, rollback
+from swarmlet.workloads.controllers.stacks import deployments
 from swarmlet.workloads.controllers.stacks.commands import apply_deployment, record_service_rollback
-from swarmlet.workloads.controllers.stacks.detached_data import find_detached_data
 
 DETACHED_NOTES_MAX = 10
 
