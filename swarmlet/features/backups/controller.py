@@ -47,7 +47,7 @@ from swarmlet.features.backups.repositories import (
     save_images,
     save_state,
 )
-from swarmlet.features.backups.stack_copies import StackCopier
+from swarmlet.features.backups.restore_test_clone import build_test_clone
 from swarmlet.features.images.backup import select_files
 from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.features.volumes.core.cluster import is_available
@@ -78,7 +78,6 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned
 from swarmlet.model.volumes import Volume
 from swarmlet.outbound.rules import OutboundRules
-from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services.upgraded_data import find_applied_spec
 from swarmlet.workloads.controllers.stacks.commands import apply_deployment
@@ -272,9 +271,8 @@ class BackupController:
         # Read the state again, since it may have changed while waiting for the key.
         inputs = self._inputs()
         if stored := select_next_test(inputs):
-            copier = StackCopier(inputs, self._vault, key, AdmissionContext(is_copy=True))
             try:
-                await term.submit(copier.build_test(stored))
+                await term.submit(build_test_clone(inputs, self._vault, key, stored))
             except SwarmletError as error:
                 # If the copy was deployed despite the error, this failure result is rejected as a conflict.
                 return StepResult([build_test_result(inputs, stored, str(error))])

@@ -12,33 +12,34 @@ from msgspec.structs import replace
 
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.backups.core.methods import BackupFailed, find_writers, policy_of
-from swarmlet.features.backups.core.requests import refuse, require_readable_copy
-from swarmlet.features.backups.core.restore_tests import list_completed_services
+from swarmlet.errors import SwarmletError
 from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.volumes.core.cluster import find_refusals, is_available, may_hold_data
 from swarmlet.features.volumes.core.operations import start_operation
 from swarmlet.features.volumes.core.requests import choose_node, new_volume
-from swarmlet.features.volumes.protection.records import find_set
-from swarmlet.model.backups import Backup, RestoreTestMode, RestoreTestRun, RestoreTestStep
 from swarmlet.model.clones import Clone
 from swarmlet.model.encrypted_fields import convert_sensitive_texts, decrypt_texts
-from swarmlet.model.ids import NO_NODE, NodeId, StackName, is_rehearsal, is_test_copy, service_id
+from swarmlet.model.ids import NO_NODE, NodeId, StackName, is_rehearsal, service_id
+from swarmlet.model.objects import STACKS
 from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.secrets import SECRET_VALUES, Secret, SecretKind, StateKey
 from swarmlet.model.service.placement import PRIORITY_MAX
 from swarmlet.model.service.rollout import UpdateOrder
 from swarmlet.model.spec import MountKind, ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
+from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volume_claims import PlacementGroup, Replica, VolumeUsage
 from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKind, Volume, VolumeClass
-from swarmlet.workloads.admission import AdmissionContext
+from swarmlet.workloads.admission import AdmissionContext, AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import ANONYMOUS_RELEASE, Release, build_deploy, services_of_stack
 from swarmlet.workloads.encryption.clones import decrypt_restrictions
 from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, encrypt_templates, encrypt_text
-from swarmlet.workloads.stack_isolation import CopiedVolume, Isolation, check_names_are_free, select_services
+from swarmlet.workloads.stack_isolation import CopiedVolume, Isolation, check_names_are_free
+
+
+class CopyFailed(SwarmletError):
+    """A stack cannot be copied, whatever the request."""
 
 
 class SourceCluster(NamedTuple):
@@ -50,7 +51,7 @@ class SourceCluster(NamedTuple):
     def load_envelope(self, value: str) -> SecretEnvelope:
         """Return the value of a secret, config or bundle by its id."""
         if (stored := self.state.tables[SECRET_VALUES].objects.get(value)) is None:
-            raise BackupFailed("a secret or config of the stack was removed")
+            raise CopyFailed("a secret or config of the stack was removed")
         return self.vault.load_envelope(self.state, stored.value)
 
     def build_isolation(self, request: "CopyRequest") -> Isolation:
@@ -85,8 +86,8 @@ class CopyRequest(NamedTuple):
     """The original stack."""
     name: StackName
     """The name of the copy."""
-    backups: Mapping[str, Backup]
-    """The backups to restore, by original volume name. Volumes with neither a backup nor a snapshot start empty."""
+    backups: Mapping[str, RestoreSource]
+    """By original volume: the source that would restore it. Volumes with neither a backup nor a snapshot start empty."""
     services: Collection[str] | None = None
     """The names of the services to copy. None copies all services."""
     replicas: Collection[Replica] = ()
@@ -109,7 +110,7 @@ class CopyRequest(NamedTuple):
 
 
 class StackCopier:
-    """Builds the transactions that deploy copies. Its methods raise `AdmissionError` or `BackupFailed`."""
+    """Builds the transactions that deploy copies. Its methods raise `AdmissionError` or `CopyFailed`."""
 
     def __init__(self, inputs: ReconcileInput, vault: Vault, key: StateKey | None, context: AdmissionContext) -> None:
         """Create a copier. `key` encrypts the copy's private fields; a dry run passes None to keep them plaintext."""
@@ -118,64 +119,12 @@ class StackCopier:
         self._key = key
         self._context = context
 
-    def build_test(self, stored: Versioned[RestoreTestRun]) -> Transaction:
-        """Begin a test restore: deploy a copy of the stack's current services on the backups under test."""
-        state = self._inputs.state
-        test = stored.value
-        tested_backups = find_set(state, test.stack, test.set_id)
-        if not tested_backups:
-            raise BackupFailed("the backup was removed")
-        for backup in tested_backups.values():
-            # An empty backup with a warning fails the test at once. A service might start well on an empty volume, and
-            # the test would then pass.
-            if backup.warning and not backup.size_bytes:
-                raise BackupFailed(backup.warning)
-
-        # The test starts the stack's running services that write to the tested volumes.
-        writers = {}
-        for name in tested_backups:
-            if name in state.volumes:
-                for writer in find_writers(state, state.volumes[name].value):
-                    writers[writer.service.id] = writer.service
-        completed_names = list_completed_services(state, test.stack, tested_backups, self._inputs.now)
-        servers = []
-        for service in writers.values():
-            if service.stack == test.stack and service.spec.job is None:
-                servers.append(service)
-        services_to_start = []
-        if test.mode is RestoreTestMode.START:
-            for service in servers:
-                if service.spec.replicas and not service.is_stopped and service.spec.name not in completed_names:
-                    services_to_start.append(service)
-        # A dump needs its service to load it, even if the test starts none.
-        dump_loaders = servers if any(backup.method.is_dump for backup in tested_backups.values()) else []
-        needed_services = services_to_start or dump_loaders
-        services = select_services(state, test.stack, [service.id for service in needed_services])
-
-        replicas = VolumeUsage(state).group_of(volumes=tested_backups).replicas
-        request = CopyRequest(
-            test.stack,
-            test.name,
-            tested_backups,
-            services,
-            replicas,
-            starts=bool(services_to_start),
-            release=Release(skipped=completed_names),
-        )
-        deploy_and_restore = self.build_copy(SourceCluster(state, self._vault), request, required=tested_backups)
-        started_service_ids = tuple(service_id(test.name, service.spec.name) for service in services_to_start)
-        return deploy_and_restore.merge(
-            stored.build_update(
-                step=RestoreTestStep.RESTORING, step_since=self._inputs.now, services=started_service_ids
-            )
-        )
-
     def build_copy(self, source: SourceCluster, request: CopyRequest, required: Collection[str] = ()) -> Transaction:
         """Deploy a copy. The backups of the `required` volumes are restored even if no service of it mounts them."""
         state = self._inputs.state
         name = request.name
         if name in state.stacks or any(stored.value.stack == name for stored in state.volumes.values()):
-            raise refuse(name, f"stack {name} or its volumes exist: choose another name, or remove them")
+            raise _refuse(name, f"stack {name} or its volumes exist: choose another name, or remove them")
 
         isolation = source.build_isolation(request)
         specs = request.apply_overrides(source.decrypt_services(request.stack, request.specs))
@@ -260,11 +209,9 @@ class StackCopier:
         for original, counterpart in counterparts.items():
             new_name = counterpart.name
             is_backup = original in request.backups
-            if is_backup:
-                require_readable_copy(inputs, original, request.backups[original])
             if new_name in new_volumes:
                 other_original, _ = new_volumes[new_name]
-                raise BackupFailed(f"volumes {original} and {other_original} would have one name in a copy")
+                raise CopyFailed(f"volumes {original} and {other_original} would have one name in a copy")
             # Only btrfs can enforce a size limit.
             restored_class = VolumeClass.BTRFS if new_name in size_limited_volumes else VolumeClass.LOCAL
             is_anonymous = bool(counterpart.service)
@@ -345,7 +292,7 @@ class StackCopier:
         node, *other_nodes = {request.snapshots[original].node for original in new_by_original}
         if other_nodes:
             originals = ", ".join(new_by_original)
-            raise refuse(request.name, f"the data of {originals} is on several nodes: move it together first")
+            raise _refuse(request.name, f"the data of {originals} is on several nodes: move it together first")
 
         names = {}
         origins = {}
@@ -363,10 +310,10 @@ class StackCopier:
         policies = {}
         for original, volume in new_by_original.items():
             backup = request.backups[original]
-            backup_ids[volume.name] = backup.id
-            records[volume.name] = original  # the backup is listed in the record of the original volume
-            if backup.method.is_dump and original in source.state.volumes:
-                policies[volume.name] = policy_of(source.state.volumes[original].value)
+            backup_ids[volume.name] = backup.names[original]
+            records[volume.name] = backup.records[original]
+            if original in backup.policies:
+                policies[volume.name] = backup.policies[original]
 
         # Loading a dump needs the backup policy. It is encrypted for the original stack, so re-encrypt it for the copy.
         policies = decrypt_texts(policies, request.stack, partial(decrypt_text, source.state, source.vault))
@@ -378,5 +325,9 @@ class StackCopier:
             names=backup_ids,
             records=records,
             policies=convert_sensitive_texts(policies, encrypt),
-            is_compared=is_test_copy(request.name),  # a test also compares the files with the backup's manifest
+            is_compared=any(request.backups[original].is_compared for original in new_by_original),
         )
+
+
+def _refuse(name: StackName, message: str) -> AdmissionError:
+    return AdmissionError(AdmissionRefusal("stack-copy", STACKS + name, message, RefusalKind.CONFLICT))

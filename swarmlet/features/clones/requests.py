@@ -6,7 +6,6 @@ from typing import NamedTuple
 from swarmlet.features.backups.stack_copies import CopyRequest, SnapshotSource, SourceCluster
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.volumes.core.cluster import is_available, is_missing
-from swarmlet.model.backups import Backup
 from swarmlet.model.clones import CLONES, Clone, CloneAllowance, CloneStep
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment
@@ -14,7 +13,7 @@ from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is
 from swarmlet.model.spec import FILE_NAME_PATTERN, ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
-from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, MANAGED_CLASSES, Volume
+from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, MANAGED_CLASSES, RestoreSource, Volume
 from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.policies.inheritance import find_restrictions_to_inherit
@@ -38,7 +37,7 @@ class EarlierData(NamedTuple):
     completed: Collection[str]
     """The init services and jobs whose effects the data has."""
     snapshots: Mapping[str, SnapshotSource]
-    backups: Mapping[str, Backup]
+    backups: Mapping[str, RestoreSource]
     state: ClusterState
     """A state in which the parent has those services and volumes."""
     source: SourceCluster | None

@@ -15,7 +15,7 @@ from swarmlet.features.backups.core.requests import (
 )
 from swarmlet.features.backups.core.results import RunResult, build_result
 from swarmlet.features.backups.core.scheduler import plan_backups
-from swarmlet.features.backups.stack_copies import StackCopier
+from swarmlet.features.backups.restore_test_clone import build_test_clone
 from swarmlet.features.deployments.undo.timeline import list_restore_points
 from swarmlet.features.volumes.core.requests import build_move
 from swarmlet.features.volumes.protection import records
@@ -29,7 +29,7 @@ from swarmlet.model.service.job import OneOffOverrides
 from swarmlet.model.service.placement import Constraint, Placement
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import VolumeOptions
-from swarmlet.workloads.admission import AdmissionContext, AdmissionError
+from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from tests.features.backups.support import (
     DATA,
@@ -199,9 +199,8 @@ def test_constraints_bind_a_test_restore_that_starts_no_service() -> None:
     sim.inject("power", A, 600)
     sim.step(60)
     key = StateKey(id="key", secret=Ciphertext(by=DataKeyId("key"), text=""), first_encrypted_by=DataKeyId("key"))
-    copier = StackCopier(sim.inputs, Vault(), key, AdmissionContext(is_copy=True))
 
-    after = sim.state.after(copier.build_test(*records.tests_of(sim.state).values()))
+    after = sim.state.after(build_test_clone(sim.inputs, Vault(), key, *records.tests_of(sim.state).values()))
 
     assert [stored.value.node for name, stored in after.volumes.items() if name != DATA] == [C]
 

@@ -3,7 +3,7 @@
 All builders raise `AdmissionError`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from swarmlet.features.backups.core.automatic import build_opt_out
 from swarmlet.features.backups.core.methods import list_restored_together, policy_of
@@ -182,6 +182,31 @@ def require_readable_copy(inputs: ReconcileInput, name: str, backup: Backup) -> 
         return nodes[0]
     holders = format_name_list([node_name(inputs.state, node) for node in backup.nodes])
     raise refuse(name, f"backup {backup.set_id} is only on nodes that are not available: {holders}")
+
+
+def build_backup_sources(
+    inputs: ReconcileInput, original_state: ClusterState, backups: Mapping[str, Backup], *, is_compared: bool = False
+) -> dict[str, RestoreSource]:
+    """Return by volume the sources from which a clone is filled with backups.
+
+    Args:
+        original_state: The state with the volumes' backup policies, which may come from a repository.
+        is_compared: Whether a restore fails unless its files match the backup's manifest.
+    """
+    sources = {}
+    for name, backup in backups.items():
+        require_readable_copy(inputs, name, backup)
+        policies = {}
+        if backup.method.is_dump and name in original_state.volumes:  # the policy says how to load a dump
+            policies[name] = policy_of(original_state.volumes[name].value)
+        sources[name] = RestoreSource(
+            kind=RestoreSourceKind.BACKUP,
+            names={name: backup.id},
+            records={name: name},
+            policies=policies,
+            is_compared=is_compared,
+        )
+    return sources
 
 
 def build_backup_restore(

@@ -13,6 +13,7 @@ from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
+from swarmlet.features.backups.core.requests import build_backup_sources
 from swarmlet.features.backups.stack_copies import SnapshotSource
 from swarmlet.features.backups.stack_restore import SavedServices, SavedStack, SavedStackReader, lacks_images
 from swarmlet.features.clones.creation import CloneBuilder
@@ -347,12 +348,13 @@ class _Restore:
 
         record = restores.describe_request(point, self._intent.selector.words)
         first = create_deployment(inputs.state, name, call.principal.name, inputs.now)
+        backups = {key: part.backup for key, part in point.volumes.items() if part.backup}
         earlier = EarlierData(
             taken_at=point.taken_at,
             specs=specs,
             completed=restores.list_completed(after, point, empty_names),
             snapshots={key: SnapshotSource(part.node, part.source) for key, part in point.volumes.items() if part.node},
-            backups={key: part.backup for key, part in point.volumes.items() if part.backup},
+            backups=build_backup_sources(inputs, source.state if source else inputs.state, backups),
             state=after,
             source=source,
             deployment=first.model_copy(update={"restore": record}),
