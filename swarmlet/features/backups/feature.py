@@ -26,7 +26,6 @@ BACKUPS = Feature(
         "core.requests",
         "endpoints",
         "schema",
-        "stack_copies",
         "stack_restore",
     ),
 )

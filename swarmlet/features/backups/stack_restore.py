@@ -40,7 +40,7 @@ from swarmlet.features.backups.repositories import (
     open_volume_repository,
 )
 from swarmlet.features.backups.restic import Restic, Snapshot
-from swarmlet.features.backups.stack_copies import SourceCluster
+from swarmlet.features.clones.stack_copies import SourceCluster
 from swarmlet.features.images.backup import FileRestorer, select_files
 from swarmlet.features.images.catalog.health import count_file_copies
 from swarmlet.features.images.catalog.queries import find_image, find_manifest, list_files, tags_of, walk_manifests

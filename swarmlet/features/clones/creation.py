@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
-from swarmlet.features.backups.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.requests import EarlierData, plan_clone
+from swarmlet.features.clones.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.stacks.overrides import build_overrides
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.access import Principal

@@ -3,8 +3,8 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
-from swarmlet.features.backups.stack_copies import CopyRequest, SnapshotSource, SourceCluster
 from swarmlet.features.clones.endpoints import CloneRequest
+from swarmlet.features.clones.stack_copies import CopyRequest, SnapshotSource, SourceCluster
 from swarmlet.features.volumes.core.cluster import is_available, is_missing
 from swarmlet.model.clones import CLONES, Clone, CloneAllowance, CloneStep
 from swarmlet.model.databases import looks_like_database

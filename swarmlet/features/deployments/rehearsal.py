@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from swarmlet._util.channel import run_with_background
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
-from swarmlet.features.backups.stack_copies import SourceCluster
+from swarmlet.features.clones.stack_copies import SourceCluster
 from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Background
 from swarmlet.features.deployments.core import obstacles
 from swarmlet.features.deployments.core.log import LineKind

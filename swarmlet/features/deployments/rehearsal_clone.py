@@ -19,10 +19,10 @@ from swarmlet._util.waiting import wait_until
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_view
 from swarmlet.errors import SwarmletError
-from swarmlet.features.backups.stack_copies import CopyRequest, SourceCluster, StackCopier
 from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.limits import find_exceeded_limit
+from swarmlet.features.clones.stack_copies import CopyRequest, SourceCluster, StackCopier
 from swarmlet.features.deployments.background import Background
 from swarmlet.features.deployments.core import obstacles
 from swarmlet.features.deployments.core.downtime import DowntimeMeter

@@ -4,10 +4,10 @@ from typing import Any
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.compose import ComposeInputs, ComposeSource, parse_stack
-from swarmlet.features.backups.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.following import plan_updates
 from swarmlet.features.clones.requests import plan_clone
+from swarmlet.features.clones.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.deployments.plan.release import isolate_if_clone
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.ids import StackName

@@ -6,9 +6,9 @@ import pytest
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.compose import ComposeInputs, ComposeSource, parse_stack
-from swarmlet.features.backups.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.requests import plan_clone
+from swarmlet.features.clones.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.volumes.core.requests import build_volume_removals
 from swarmlet.model.access import AccessGrant, AccessRole
 from swarmlet.model.ids import StackName

@@ -20,10 +20,10 @@ from contextlib import suppress
 from typing_extensions import override
 
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.backups.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.lifecycle import advance_clones
 from swarmlet.features.clones.requests import plan_clone
+from swarmlet.features.clones.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.plan import gate
 from swarmlet.features.deployments.undo.restores import (

@@ -14,11 +14,11 @@ from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.features.backups.core.requests import build_backup_sources
-from swarmlet.features.backups.stack_copies import SnapshotSource
 from swarmlet.features.backups.stack_restore import SavedServices, SavedStack, SavedStackReader, lacks_images
 from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.requests import EarlierData
+from swarmlet.features.clones.stack_copies import SnapshotSource
 from swarmlet.features.deployments import endpoints
 from swarmlet.features.deployments.endpoints import RestorePointView, RestoreReply, RestoreRequest, TimelineQuery
 from swarmlet.features.deployments.routes.rollbacks import check_clone_is_complete
