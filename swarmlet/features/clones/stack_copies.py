@@ -87,7 +87,7 @@ class CopyRequest(NamedTuple):
     name: StackName
     """The name of the copy."""
     backups: Mapping[str, RestoreSource]
-    """By original volume: the source that would restore it. Volumes with neither a backup nor a snapshot start empty."""
+    """By original volume: the source that would restore it. Without a backup or a snapshot, a volume starts empty."""
     services: Collection[str] | None = None
     """The names of the services to copy. None copies all services."""
     replicas: Collection[Replica] = ()
