@@ -13,6 +13,7 @@ from swarmlet.features.alerts.feature import ALERTS
 from swarmlet.features.backups.feature import BACKUPS
 from swarmlet.features.clones.feature import CLONES
 from swarmlet.features.dashboard.feature import DASHBOARD
+from swarmlet.features.databases.feature import DATABASES
 from swarmlet.features.deployments.feature import DEPLOYMENTS
 from swarmlet.features.diagnosis.feature import DIAGNOSIS
 from swarmlet.features.git.feature import GIT
@@ -42,12 +43,13 @@ if TYPE_CHECKING:
 
 TASK_RUNNER_FEATURES = (
     IMAGES,
+    DATABASES,
     VOLUMES,
     SECRETS,
     LOGS,
     INGRESS,
 )
-"""The features whose components the task runner uses. It is built after them, and the others can use it."""
+"""The features that the task runner uses, directly or not. It is built after them, and the others can use it."""
 
 FEATURES = (
     *TASK_RUNNER_FEATURES,

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 
 from swarmlet.features.backups.calls import Database
 from swarmlet.features.backups.core.methods import BackupFailed
-from swarmlet.features.volumes.database_scripts import FUNCTIONS, POSTGRES
+from swarmlet.features.databases.scripts import FUNCTIONS, POSTGRES
 from swarmlet.model.backups import BackupMethod, BackupRun
 from swarmlet.model.ids import ServiceId, VolumeId
 

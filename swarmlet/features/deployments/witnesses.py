@@ -10,8 +10,8 @@ from swarmlet._util.waiting import wait_until
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork, Rpc, TrustLevel
 from swarmlet.errors import SwarmletError, escape_unprintable
+from swarmlet.features.databases import scripts as database_scripts
 from swarmlet.features.deployments.undo.traffic import Answers, Examination, Inquiry
-from swarmlet.features.volumes import database_scripts
 from swarmlet.model.deployments import Deployment, DeploymentStatus, WatchStep
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import Task

@@ -37,7 +37,6 @@ VOLUMES = Feature(
         "core.removals",
         "core.requests",
         "core.retained",
-        "database_scripts",
         "endpoints",
         "measurements",
         "mounts.staging",

@@ -11,7 +11,7 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from swarmlet.errors import SwarmletError, escape_unprintable
-from swarmlet.features.volumes import database_scripts as scripts
+from swarmlet.features.databases import scripts
 from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.freezing import Freezer, Work
 from swarmlet.model.databases import DatabaseKind, identify_program, identify_server

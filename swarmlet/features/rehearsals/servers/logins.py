@@ -6,7 +6,7 @@ variables of the common images, and then the logins that need none.
 
 from enum import StrEnum
 
-from swarmlet.features.volumes.database_scripts import FUNCTIONS
+from swarmlet.features.databases.scripts import FUNCTIONS
 
 
 class Greeting(StrEnum):

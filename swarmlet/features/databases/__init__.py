@@ -1,0 +1,1 @@
+"""The scripts that swarmlet runs in the containers of database servers."""
