@@ -13,6 +13,7 @@ from swarmlet.model.deployments import SPECS, DeploymentStatus
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
+from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.volumes import OperationKind, OperationStep, VolumeClass, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.services.revision_history import abort_rollout
@@ -320,3 +321,39 @@ def test_rollback_across_a_renamed_volume_names_the_data_that_it_leaves_behind(
     cluster.roll_back(1)
 
     assert sum(source in note for note in cluster.history()[-1].notes) == note_count
+
+
+def a_mounting_service(image: str, *, read_only: bool) -> ServiceSpec:
+    mount = VOLUME.model_copy(update={"read_only": read_only})
+    return service(image, template=TaskTemplate(image=image, mounts=(mount,)))
+
+
+def warns_of_changed_data(cluster: Releases) -> bool:
+    return any("NOT undone" in note for note in cluster.history()[-1].notes)
+
+
+def test_rollback_does_not_warn_of_changes_to_a_volume_that_is_only_read(cluster: Releases) -> None:
+    for version in "12":
+        cluster.release(a_mounting_service(f"app:{version}", read_only=True))
+
+    cluster.roll_back()
+
+    assert list(cluster.state.volumes) == ["web_data"] and not warns_of_changed_data(cluster)
+
+
+def test_rollback_warns_of_changes_that_a_reader_may_have_made_through_another_service(cluster: Releases) -> None:
+    for version in "12":
+        cluster.release(a_mounting_service(f"app:{version}", read_only=True), service("redis:7", has_volume=True))
+
+    cluster.roll_back()
+
+    assert warns_of_changed_data(cluster)
+
+
+def test_rollback_warns_of_changes_by_a_release_in_between_that_could_write(cluster: Releases) -> None:
+    for version in "123":
+        cluster.release(a_mounting_service(f"app:{version}", read_only=version != "2"))
+
+    cluster.roll_back(1)
+
+    assert warns_of_changed_data(cluster)

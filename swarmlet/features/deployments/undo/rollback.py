@@ -23,7 +23,7 @@ from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, RevisionOutcome
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
 from swarmlet.model.service.container import FileMount
-from swarmlet.model.spec import ServiceSpec, StackSpec
+from swarmlet.model.spec import Mount, ServiceSpec, StackSpec
 from swarmlet.model.stack_memory import STACK_MEMORIES, Rotation
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
@@ -127,7 +127,7 @@ def plan_rollback(
     completed = target.completed
     if not restored_volumes:
         data_changes = _assess_data_changes(state, observed, target, later_deployments)
-        if data_changes.writers and _may_have_data(state, target.stack):
+        if data_changes.writers and _may_have_writable_data(state, target.stack, later_deployments):
             notes.append(describe_changed_data(later_deployments[0], data_changes.writers))
         if data_changes.writers and any(later.breaks_old_code for later in later_deployments):
             notes.append("a rehearsal has found that the old code FAILS on the migrated data")
@@ -273,11 +273,27 @@ def _assess_data_changes(
     return _DataChanges(writers, predates_target)
 
 
-def _may_have_data(state: ClusterState, stack: StackName) -> bool:
-    """Return whether a stack has data, can reach another stack's, or runs something once, as if to migrate it."""
+def _may_have_writable_data(state: ClusterState, stack: StackName, later_deployments: Sequence[Deployment]) -> bool:
+    """Return whether a stack has data to write to, can reach another stack's, or runs something once, as to migrate it.
+
+    This is asked of the whole stack, since a service can change data through another one, such as its database.
+    """
     services = deployments.list_services(state, stack)
     runs_once = any(service.spec.job is not None or is_init_service(service.spec) for service in services)
-    return runs_once or bool(state.volumes_of_stack(stack) or list_uncovered_data(state, stack))
+    read_only_names = _list_read_only_volumes(later_deployments)
+    has_writable_volume = any(volume.name not in read_only_names for volume in state.volumes_of_stack(stack))
+    return runs_once or has_writable_volume or bool(list_uncovered_data(state, stack))
+
+
+def _list_read_only_volumes(later_deployments: Sequence[Deployment]) -> set[str]:
+    """Return the names of the volumes that the services of these deployments mount, but never for writing."""
+    mounts: list[Mount] = []
+    for deployment in later_deployments:
+        for spec in deployment.services.values():
+            mounts += spec.template.mounts
+    read_names = {mount.source for mount in mounts if mount.read_only}
+    written_names = {mount.source for mount in mounts if not mount.read_only}
+    return read_names - written_names
 
 
 def _find_original_deploy(state: ClusterState, deployment: Deployment) -> Deployment:
