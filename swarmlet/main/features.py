@@ -10,6 +10,7 @@ from swarmlet.features.access.feature import ACCESS
 from swarmlet.features.activity.feature import ACTIVITY
 from swarmlet.features.adoption.feature import ADOPTION
 from swarmlet.features.alerts.feature import ALERTS
+from swarmlet.features.backup_records.feature import BACKUP_RECORDS
 from swarmlet.features.backups.feature import BACKUPS
 from swarmlet.features.clones.feature import CLONES
 from swarmlet.features.dashboard.feature import DASHBOARD
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 TASK_RUNNER_FEATURES = (
     IMAGES,
     DATABASES,
+    BACKUP_RECORDS,
     VOLUMES,
     SECRETS,
     LOGS,

@@ -366,3 +366,8 @@ class CopyReport(FrozenModel):
 def compute_reserve_bytes(capacity_bytes: int) -> int:
     """Return the free space of a disk that copies, snapshots and clones must leave to the services."""
     return int(min(max(RESERVE_SHARE * capacity_bytes, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX))
+
+
+def is_short_of_space(free_bytes: int, capacity_bytes: int) -> bool:
+    """Return whether old snapshots must go from a disk."""
+    return free_bytes < SHORT_OF_SPACE_RESERVES * compute_reserve_bytes(capacity_bytes)

@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 from swarmlet.agent.agent import Agent
 from swarmlet.features.alerts.core.incidents import RESOLVED_MAX
+from swarmlet.features.backup_records.records import records_of, repositories_of, tests_of
 from swarmlet.features.images.catalog.garbage import Retention
 from swarmlet.features.images.services import ImageServices
-from swarmlet.features.volumes.protection.records import records_of, repositories_of, tests_of
 from swarmlet.model.activity import Activity, ActivityKind
 from swarmlet.model.alerts import AlertRule, AlertSeverity, Incident
 from swarmlet.model.authority import JoinToken

@@ -30,9 +30,9 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.store import TransactionResult
 from swarmlet.cluster.store.limits import OBJECT_SIZE_BYTES_MAX
+from swarmlet.features.backup_records.records import records_of
 from swarmlet.features.backups import upkeep
 from swarmlet.features.volumes.copy_worker import CopyWorker
-from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.main.agent_process import join_if_needed
 from swarmlet.main.features import load_features
 from swarmlet.model.backups import BackupPolicy, VolumeBackups

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.features.volumes.protection.schedules import merge_policies
+from swarmlet.features.backup_records.schedules import merge_policies
 from swarmlet.model.backups import BackupMethod, BackupPolicy, Retention
 from swarmlet.model.volumes import VolumeOptions
 from tests.compose.compose_builders import a_file, parse, parse_error

@@ -17,6 +17,8 @@ import pytest
 from lab import backup_servers
 from lab.cluster import cluster, eventually
 from swarmlet.errors import SwarmletError
+from swarmlet.features.backup_records import schedules
+from swarmlet.features.backup_records.records import records_of, repositories_of
 from swarmlet.features.backups import upkeep
 from swarmlet.features.backups.calls import GRANT_RPC, GrantRequest
 from swarmlet.features.backups.core import space
@@ -25,11 +27,9 @@ from swarmlet.features.backups.repositories import RECORD_TAG
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.features.volumes.core import requests
-from swarmlet.features.volumes.core.cluster import is_lost
-from swarmlet.features.volumes.protection import schedules
-from swarmlet.features.volumes.protection.records import records_of, repositories_of
 from swarmlet.model.backups import REPOSITORIES_DIR, Backup, BackupPolicy, VolumeBackups
 from swarmlet.model.volumes import CopyRole, RestoreSource, RestoreSourceKind, VolumeOptions
+from swarmlet.workloads.controllers.volumes.data_nodes import is_lost
 from tests.e2e.test_volume_operations import NAME, STACK, Trio, archive_of, replicate, three_agents, until
 from tests.features.volumes.trees import write_tree
 

@@ -19,9 +19,8 @@ from swarmlet.cluster.identity.bootstrap import FIRST_TOKEN, bootstrap_cluster
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import FETCH_DATA, VolumeCalls
 from swarmlet.features.volumes.core import requests
-from swarmlet.features.volumes.core.cluster import has_role, is_available, is_lost
 from swarmlet.features.volumes.core.operations import NewOperation
-from swarmlet.features.volumes.snapshot_estimates import estimate_snapshot
+from swarmlet.features.volumes.snapshots.estimates import estimate_snapshot
 from swarmlet.main.agent_process import join_if_needed
 from swarmlet.main.features import load_features
 from swarmlet.model.ids import NodeId, StackName
@@ -41,6 +40,7 @@ from swarmlet.node.config import Config
 from swarmlet.node.config.cluster_keys import extract_values
 from swarmlet.node.config.loader import ConfigFile
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import has_role, is_available, is_lost
 
 pytestmark = pytest.mark.cluster
 NAME, STACK = "shop_data", StackName("shop")

@@ -12,6 +12,9 @@ from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty, Term
+from swarmlet.features.backup_records.problems import describe_problems
+from swarmlet.features.backup_records.records import records_of, repositories_of
+from swarmlet.features.backup_records.schedules import has_automatic_backups
 from swarmlet.features.backups.calls import (
     CONVERSION_RPC,
     GRANT_RPC,
@@ -25,11 +28,8 @@ from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
 from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.features.volumes.confinement.containers import CopyContainers
+from swarmlet.features.volumes.copying import Progress
 from swarmlet.features.volumes.mounts.staging import HostPathStager
-from swarmlet.features.volumes.protection.problems import describe_problems
-from swarmlet.features.volumes.protection.records import records_of, repositories_of
-from swarmlet.features.volumes.protection.schedules import has_automatic_backups
-from swarmlet.features.volumes.storage.rsync import Progress
 from swarmlet.model.backups import REPOSITORIES_DIR
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import RestoreSourceKind, VolumeOperation, VolumeRef

@@ -16,6 +16,12 @@ from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.recovery.backup_file import BackupHeader, encode_backup
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
+from swarmlet.features.backup_records.records import (
+    find_state_nodes,
+    list_set_ids,
+    records_of,
+    repositories_of,
+)
 from swarmlet.features.backups.calls import (
     CONVERSION_RPC,
     GRANT_RPC,
@@ -50,14 +56,7 @@ from swarmlet.features.backups.repositories import (
 from swarmlet.features.backups.restore_test_clone import build_test_clone
 from swarmlet.features.images.backup import select_files
 from swarmlet.features.images.distribution.distributor import Distributor
-from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.requests import require_volume
-from swarmlet.features.volumes.protection.records import (
-    find_state_nodes,
-    list_set_ids,
-    records_of,
-    repositories_of,
-)
 from swarmlet.model.backups import (
     DEFAULT_REPOSITORY,
     ERROR_CHARACTERS_MAX,
@@ -82,6 +81,7 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services.upgraded_data import find_applied_spec
 from swarmlet.workloads.controllers.stacks.commands import apply_deployment
 from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, ensure_state_key
 
 VOLUME_NAME_CHARS_MAX = 256

@@ -13,14 +13,14 @@ from pathlib import Path
 from swarmlet._util import strict_paths
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
+from swarmlet.features.backup_records.records import records_of
 from swarmlet.features.backups.calls import SPACE_RPC, SpaceRequest
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.core.space import NodeSpace, Spaces
-from swarmlet.features.volumes.core.cluster import is_available
-from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import DEFAULT_REPOSITORY
 from swarmlet.model.ids import NodeId
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 MEASUREMENT_AGE_MAX_S = 60.0
 TRACKED_PATHS_MAX = 1024

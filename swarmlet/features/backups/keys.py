@@ -4,10 +4,10 @@ import asyncio
 import secrets
 
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.backup_records.records import repositories_of
 from swarmlet.features.backups.core.access import derive_password_id
 from swarmlet.features.backups.core.automatic import build_retirement
 from swarmlet.features.backups.core.methods import BackupFailed
-from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.backups import BackupRepository, RepositoryAccess
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.state import ClusterState

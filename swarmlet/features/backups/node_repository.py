@@ -28,14 +28,14 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport.errors import RemoteError
 from swarmlet.errors import SwarmletError
+from swarmlet.features.backup_records.records import repositories_of
 from swarmlet.features.backups.calls import REPOSITORY_RPC, Action, FileCall, FileResult, FileValue, SpaceRequest
 from swarmlet.features.backups.core.access import find_repository_on_nodes, find_unasked_run, may_access
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.core.requests import require_repository
 from swarmlet.features.backups.core.space import NodeSpace
 from swarmlet.features.backups.disk_share import DiskShare, ShareExhausted
-from swarmlet.features.volumes.protection.records import repositories_of
-from swarmlet.features.volumes.storage.space import check_space
+from swarmlet.features.volumes.copying import check_space
 from swarmlet.model.backups import NODES_URL
 from swarmlet.model.ids import NodeId
 

@@ -1,11 +1,11 @@
 """Begin a test restore: choose the services that it starts, and deploy their clone on the backups under test."""
 
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.backup_records.records import find_set
 from swarmlet.features.backups.core.methods import BackupFailed, find_writers
 from swarmlet.features.backups.core.requests import build_backup_sources
 from swarmlet.features.backups.core.restore_tests import list_completed_services
 from swarmlet.features.clones.stack_copies import CopyRequest, SourceCluster, StackCopier
-from swarmlet.features.volumes.protection.records import find_set
 from swarmlet.model.backups import RestoreTestMode, RestoreTestRun, RestoreTestStep
 from swarmlet.model.ids import service_id
 from swarmlet.model.secrets import StateKey

@@ -17,6 +17,15 @@ from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.session_transfers import run_transfer, send_output
+from swarmlet.features.backup_records.problems import find_problems
+from swarmlet.features.backup_records.records import (
+    has_backups,
+    list_stack_records,
+    record_of,
+    records_of,
+    repositories_of,
+)
+from swarmlet.features.backup_records.schedules import can_store_on_nodes
 from swarmlet.features.backups import endpoints
 from swarmlet.features.backups.core.access import STATE_PATH, derive_password_id
 from swarmlet.features.backups.core.losses import (
@@ -54,15 +63,6 @@ from swarmlet.features.backups.schema import (
 )
 from swarmlet.features.backups.views import build_stack_view, build_volume_view
 from swarmlet.features.volumes.core.requests import find_repeated_restore, require_volume
-from swarmlet.features.volumes.protection.problems import find_problems
-from swarmlet.features.volumes.protection.records import (
-    has_backups,
-    list_stack_records,
-    record_of,
-    records_of,
-    repositories_of,
-)
-from swarmlet.features.volumes.protection.schedules import can_store_on_nodes
 from swarmlet.model.backups import (
     NODES_URL,
     REPOSITORY_NAME_PATTERN,

@@ -3,7 +3,7 @@
 from pydantic import Field
 
 from swarmlet.api.schema import ApiModel, LossReport, RequestModel
-from swarmlet.features.volumes.backup_schema import BackupView, RestoreTestView
+from swarmlet.features.volumes.schema import BackupView, RestoreTestView
 from swarmlet.model.backups import RepositoryAccess
 
 LATEST = "latest"

@@ -25,6 +25,7 @@ from swarmlet.api.call import Call
 from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import NoDataKey, SecretUndecryptable, Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store
+from swarmlet.features.backup_records.records import find_state_nodes, records_of
 from swarmlet.features.backups.core.access import STATE_PATH
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.core.recovery import add_known_backups, build_backups_import, select_saved_records
@@ -48,7 +49,6 @@ from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.features.images.recording import record_images
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.secrets.changes import SecretWrites
-from swarmlet.features.volumes.protection.records import find_state_nodes, records_of
 from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import NodeId, StackName, service_id

@@ -9,18 +9,18 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport.errors import PeerUnavailable
 from swarmlet.errors import SwarmletError
+from swarmlet.features.backup_records.records import find_backups_in_use, records_of, repositories_of
 from swarmlet.features.backups.core.listings import Location, list_locations, merge_listings
 from swarmlet.features.backups.core.requests import require_repository
 from swarmlet.features.backups.keys import decrypt_access
 from swarmlet.features.backups.repositories import list_backups, open_volume_repository
 from swarmlet.features.backups.restic import COMPLETE, RepositoryLocked, RepositoryNotFound, Restic
-from swarmlet.features.volumes.core.cluster import node_name
-from swarmlet.features.volumes.protection.records import find_backups_in_use, records_of, repositories_of
 from swarmlet.model.backups import ERROR_CHARACTERS_MAX, Backup, VolumeBackups
 from swarmlet.model.ids import StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned, build_write, merge_all
 from swarmlet.outbound.rules import OutboundRules
+from swarmlet.workloads.controllers.volumes.data_nodes import node_name
 
 CHECK_INTERVAL_S = 900.0
 """How often a stack's backups are listed, which finds a lost one."""

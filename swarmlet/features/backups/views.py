@@ -3,17 +3,12 @@
 from collections.abc import Sequence
 
 from swarmlet.api.agent_context import ClusterSnapshot
-from swarmlet.features.backups.core.methods import list_restored_together
-from swarmlet.features.backups.core.requests import find_backup_obstacle, find_latest_set
-from swarmlet.features.backups.schema import BackupSetView, StackBackupsView, VolumeBackupsView
-from swarmlet.features.volumes.backup_schema import RestoreTestView
-from swarmlet.features.volumes.core.cluster import is_available
-from swarmlet.features.volumes.protection.problems import (
+from swarmlet.features.backup_records.problems import (
     BackupProblem,
     find_obstacle,
     list_volumes_with_unlogged_tables,
 )
-from swarmlet.features.volumes.protection.records import (
+from swarmlet.features.backup_records.records import (
     BackupSet,
     find_latest,
     find_left_out,
@@ -24,18 +19,23 @@ from swarmlet.features.volumes.protection.records import (
     record_of,
     repositories_of,
 )
-from swarmlet.features.volumes.protection.schedules import (
+from swarmlet.features.backup_records.schedules import (
     StackSchedule,
     describe_omitted_data,
     describe_schedule,
     list_set_volumes,
     policy_of_set,
 )
+from swarmlet.features.backups.core.methods import list_restored_together
+from swarmlet.features.backups.core.requests import find_backup_obstacle, find_latest_set
+from swarmlet.features.backups.schema import BackupSetView, StackBackupsView, VolumeBackupsView
+from swarmlet.features.volumes.schema import RestoreTestView
 from swarmlet.features.volumes.views import build_backup_view
 from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 
 def build_stack_view(

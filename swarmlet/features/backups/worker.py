@@ -35,10 +35,9 @@ from swarmlet.features.backups.core.results import RunParts, RunResult, find_run
 from swarmlet.features.backups.disk_share import ShareExhausted
 from swarmlet.features.backups.repositories import DUMP_FILE, format_backup_tag, list_backups, open_repository
 from swarmlet.features.backups.restic import LONG_TIMEOUT_S, SHORT_ID_CHARS, Restic, read_summary
-from swarmlet.features.volumes.core.cluster import node_name
+from swarmlet.features.volumes.copying import Progress
 from swarmlet.features.volumes.core.requests import require_volume
-from swarmlet.features.volumes.storage.errors import PermanentError
-from swarmlet.features.volumes.storage.rsync import Progress
+from swarmlet.features.volumes.errors import PermanentError
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.backups import (
     BACKUP_SNAPSHOT_PREFIX,
@@ -55,6 +54,7 @@ from swarmlet.model.objects import NodeStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
 from swarmlet.outbound.rules import OutboundRules
+from swarmlet.workloads.controllers.volumes.data_nodes import node_name
 
 RETRY_PAUSE_S = 2.0
 GRANT_ATTEMPTS = 5

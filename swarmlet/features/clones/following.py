@@ -12,7 +12,6 @@ import structlog
 from msgspec.structs import replace
 
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.volumes.core.cluster import may_hold_data, node_name
 from swarmlet.model.clones import Clone, Restrictions
 from swarmlet.model.encrypted_fields import convert_sensitive_texts, decrypt_texts
 from swarmlet.model.ids import StackName, is_rehearsal, service_id
@@ -25,6 +24,7 @@ from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import may_hold_data, node_name
 from swarmlet.workloads.encryption.clones import decrypt_restrictions
 from swarmlet.workloads.encryption.templates import build_text_encryptor, decrypt_text
 from swarmlet.workloads.stack_isolation import (

@@ -6,7 +6,6 @@ Only the stack and the volumes that belong to the clone's name are ever removed.
 from collections.abc import Iterator
 
 from swarmlet.features.clones.limits import find_exceeded_limit
-from swarmlet.features.volumes.core.cluster import node_name
 from swarmlet.features.volumes.core.confinement import find_reported_limits, list_copies_on
 from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.progress import Decisions
@@ -26,6 +25,7 @@ from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_of
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import is_rolled_out, list_services
+from swarmlet.workloads.controllers.volumes.data_nodes import node_name
 
 FAILED_KEPT_S = 900.0
 """Time to read the logs of a clone that has failed."""

@@ -5,7 +5,6 @@ from typing import NamedTuple
 
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.stack_copies import CopyRequest, SnapshotSource, SourceCluster
-from swarmlet.features.volumes.core.cluster import is_available, is_missing
 from swarmlet.model.clones import CLONES, Clone, CloneAllowance, CloneStep
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment
@@ -20,6 +19,7 @@ from swarmlet.workloads.admission.policies.inheritance import find_restrictions_
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release
 from swarmlet.workloads.controllers.stacks.deployments import check_volumes_are_idle, list_services, require_activated
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available, is_missing
 from swarmlet.workloads.stack_isolation import DATABASE_FILE_PATTERN, Isolation
 
 # A rehearsal is a temporary clone on which a release is tried. It runs under its parent's permissions, so the number of

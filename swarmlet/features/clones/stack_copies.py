@@ -14,7 +14,6 @@ from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import SwarmletError
 from swarmlet.features.secrets.changes import SecretWrites
-from swarmlet.features.volumes.core.cluster import find_refusals, is_available, may_hold_data
 from swarmlet.features.volumes.core.operations import start_operation
 from swarmlet.features.volumes.core.requests import choose_node, new_volume
 from swarmlet.model.clones import Clone
@@ -33,6 +32,7 @@ from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKi
 from swarmlet.workloads.admission import AdmissionContext, AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import ANONYMOUS_RELEASE, Release, build_deploy, services_of_stack
+from swarmlet.workloads.controllers.volumes.data_nodes import find_refusals, is_available, may_hold_data
 from swarmlet.workloads.encryption.clones import decrypt_restrictions
 from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, encrypt_templates, encrypt_text
 from swarmlet.workloads.stack_isolation import CopiedVolume, Isolation, check_names_are_free

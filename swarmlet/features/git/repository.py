@@ -24,7 +24,7 @@ from swarmlet.features.git.core.failures import describe_git_failure
 from swarmlet.features.git.core.remotes import TOO_MANY_BRANCHES, GitFailed, Remote, RemoteState, parse_refs
 from swarmlet.features.git.core.runs import RUN_TIMEOUT_S, SUMMARY_CHARACTERS_MAX, RunRequest, RunResult
 from swarmlet.features.git.forge import ForgeClient, is_forge_of
-from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.helper.sandbox import PRIVATE, PYTHON
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.deployments import DeploymentStatus

@@ -15,9 +15,9 @@ from swarmlet._util.counters import Counters
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.schema import RaftRole
 from swarmlet.dataplane.ingress.route_metrics import LATENCY_BUCKETS_S, RouteMetrics
+from swarmlet.features.backup_records.records import records_of
+from swarmlet.features.backup_records.schedules import is_left_behind
 from swarmlet.features.volumes.core.health import find_faults, find_latest_operations, replica_lag_s
-from swarmlet.features.volumes.protection.records import records_of
-from swarmlet.features.volumes.protection.schedules import is_left_behind
 from swarmlet.model.machines import MachineState
 from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import get_autoscale_settings

@@ -4,15 +4,15 @@ from collections.abc import Iterator
 
 from swarmlet.features.images.distribution.placement import count_last_copies
 from swarmlet.features.nodes.endpoints import VOTERS_SUBJECT
-from swarmlet.features.volumes.core.cluster import has_role, node_name
 from swarmlet.features.volumes.core.health import find_drain_obstacle
-from swarmlet.features.volumes.protection.losses import is_disposable, list_retained_losses
+from swarmlet.features.volumes.losses import is_disposable, list_retained_losses
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import CopyRole
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import has_role, node_name
 from swarmlet.workloads.controllers.voters import target_voter_count
 
 

@@ -13,7 +13,7 @@ from swarmlet.features.nodes.schema.cluster import (
     VoterView,
 )
 from swarmlet.features.volumes.core.health import describe_drain_progress, find_drain_obstacle
-from swarmlet.features.volumes.core.retained import describe_retained_data
+from swarmlet.features.volumes.losses import describe_retained_data
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NODES, DesiredTaskState, Drain, Node, NodeStatus
 from swarmlet.model.observed import Liveness, NodeProblems

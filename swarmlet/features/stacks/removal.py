@@ -12,8 +12,8 @@ from swarmlet.api.problems import NotFound
 from swarmlet.api.schema.stacks import StackRemovalReply
 from swarmlet.features.stacks.endpoints import StackRemovalQuery
 from swarmlet.features.volumes.core.requests import build_delete
+from swarmlet.features.volumes.losses import is_disposable
 from swarmlet.features.volumes.measurements import Measurements
-from swarmlet.features.volumes.protection.losses import is_disposable
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.git import GIT_KEYS, GIT_SOURCES
 from swarmlet.model.ids import StackName

@@ -11,14 +11,14 @@ from weakref import WeakValueDictionary
 from swarmlet._util.channel import run_with_background
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import FETCH_DATA, FETCH_DEPLOY_SNAPSHOT, FETCH_REPLICA, VolumeCalls
+from swarmlet.features.volumes.copying import PASSES_MAX, QUICK_PASS_S, Progress
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import Action, ActionKind, find_replicated_group
 from swarmlet.features.volumes.core.operations import class_after
+from swarmlet.features.volumes.errors import PermanentError, StorageError
 from swarmlet.features.volumes.restorers import Restorers
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
 from swarmlet.features.volumes.storage.copies import Copy
-from swarmlet.features.volumes.storage.errors import PermanentError, StorageError
-from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Progress
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.features.volumes.writers import Writers

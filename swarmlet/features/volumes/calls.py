@@ -14,7 +14,7 @@ from swarmlet._util.channel import Channel
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import EMPTY, DuplexRpc, PeerNetwork, Rpc, StreamRpc, TrustLevel
 from swarmlet.errors import SwarmletError
-from swarmlet.features.volumes.storage.errors import TransferFailed
+from swarmlet.features.volumes.errors import TransferFailed
 from swarmlet.features.volumes.storage.jobs import CHUNK_BYTES, JOB_TIMEOUT_S, QUICK_JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S, connect
 from swarmlet.model.frozen import FrozenModel

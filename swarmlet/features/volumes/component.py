@@ -23,12 +23,12 @@ from swarmlet.features.volumes.mounts.mounter import VolumeMounter
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.mounts.staging import HostPathStager
-from swarmlet.features.volumes.points import PointTaker
 from swarmlet.features.volumes.restorers import Restorers
 from swarmlet.features.volumes.server import VolumeServer
-from swarmlet.features.volumes.snapshot_keeper import SnapshotKeeper
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
-from swarmlet.features.volumes.snapshot_space import SnapshotSpace
+from swarmlet.features.volumes.snapshots.collector import SnapshotKeeper
+from swarmlet.features.volumes.snapshots.points import PointTaker
+from swarmlet.features.volumes.snapshots.space import SnapshotSpace
 from swarmlet.features.volumes.storage.mirroring import Forecast
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.features.volumes.task_writers import VolumeWriters

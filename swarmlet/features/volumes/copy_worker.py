@@ -16,8 +16,8 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.actions import ActionRunner, count_bytes
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import RETRY_BACKOFF, Action, ActionKind, CopyFacts, CopyPlanner
+from swarmlet.features.volumes.errors import PermanentError, TransferFailed
 from swarmlet.features.volumes.storage.copies import Copy, SyncSnapshot
-from swarmlet.features.volumes.storage.errors import PermanentError, TransferFailed
 from swarmlet.features.volumes.storage.jobs import QUICK_JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.store import Usage, VolumeStore
 from swarmlet.model.ids import VolumeId

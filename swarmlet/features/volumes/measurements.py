@@ -7,12 +7,12 @@ from swarmlet._util.channel import run_all
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import VolumeCalls
-from swarmlet.features.volumes.core.cluster import is_available
-from swarmlet.features.volumes.protection.losses import Measurement, list_deletion_losses
-from swarmlet.features.volumes.snapshot_estimates import estimate_snapshot
+from swarmlet.features.volumes.losses import Measurement, list_deletion_losses
+from swarmlet.features.volumes.snapshots.estimates import estimate_snapshot
 from swarmlet.model.losses import Loss
 from swarmlet.model.volume_claims import users_of
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeRef
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 
 class Measurements:

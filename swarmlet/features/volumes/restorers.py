@@ -5,8 +5,8 @@ They cannot be passed to a constructor: a backup's restore hooks need the task r
 
 from collections.abc import Awaitable, Callable
 
-from swarmlet.features.volumes.storage.errors import StorageError
-from swarmlet.features.volumes.storage.rsync import Progress
+from swarmlet.features.volumes.copying import Progress
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.model.volumes import RestoreSourceKind, VolumeOperation, VolumeRef
 
 Restorer = Callable[[VolumeOperation, VolumeRef, Progress], Awaitable[None]]

@@ -16,9 +16,9 @@ from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.volumes import calls
 from swarmlet.features.volumes.calls import DatabaseVersion, SnapshotCost, VolumeRequest
 from swarmlet.features.volumes.core.assignments import may_fetch_data, may_fetch_deploy_snapshot, may_fetch_snapshot
+from swarmlet.features.volumes.errors import TransferFailed
 from swarmlet.features.volumes.local_copies import LocalCopies
-from swarmlet.features.volumes.snapshot_space import SnapshotSpace
-from swarmlet.features.volumes.storage.errors import TransferFailed
+from swarmlet.features.volumes.snapshots.space import SnapshotSpace
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volume_claims import find_initializing_volumes

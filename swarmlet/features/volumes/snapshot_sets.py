@@ -1,7 +1,8 @@
 """Connect the nodes of a set of snapshots, and capture this node's part. `storage/barrier.py` has the protocol.
 
 The coordinator is the first of the set's nodes, and calls the others. For an operation, each node begins by itself,
-and takes up only a call from the coordinator that the committed operation names. For a point in time, see `points.py`.
+and takes up only a call from the coordinator that the committed operation names. For a point in time, see
+`snapshots/points.py`.
 """
 
 import asyncio
@@ -16,16 +17,16 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import DuplexRpc, PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import CAPTURE_SET, SetRequest
-from swarmlet.features.volumes.core.cluster import node_name
+from swarmlet.features.volumes.copying import Progress, ignore_progress
+from swarmlet.features.volumes.errors import StorageError, TransferFailed
 from swarmlet.features.volumes.storage.barrier import Barrier, Stage
-from swarmlet.features.volumes.storage.errors import StorageError, TransferFailed
 from swarmlet.features.volumes.storage.link import Link, connect, open_link
-from swarmlet.features.volumes.storage.rsync import Progress, ignore_progress
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.features.volumes.writers import Writers
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
+from swarmlet.workloads.controllers.volumes.data_nodes import node_name
 
 BEGIN_TIMEOUT_S = 20.0
 """How long a node waits for the others to begin an attempt."""

@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.features.databases import scripts
-from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.freezing import Freezer, Work
 from swarmlet.model.databases import DatabaseKind, identify_program, identify_server
 from swarmlet.model.ids import TaskId, VolumeId

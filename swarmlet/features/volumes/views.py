@@ -5,19 +5,19 @@ from collections.abc import Sequence
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.errors import escape_unprintable
+from swarmlet.features.backup_records.problems import describe_unprotected_data, find_problems
+from swarmlet.features.backup_records.records import record_of
 from swarmlet.features.volumes import schema
-from swarmlet.features.volumes.backup_schema import BackupView, RestoreTestView
 from swarmlet.features.volumes.core import health
-from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.health import FaultKind, VolumeFault
 from swarmlet.features.volumes.core.operations import find_origins
 from swarmlet.features.volumes.core.requests import is_prunable
-from swarmlet.features.volumes.protection.problems import describe_unprotected_data, find_problems
-from swarmlet.features.volumes.protection.records import record_of
+from swarmlet.features.volumes.schema import BackupView, RestoreTestView
 from swarmlet.model.access import Principal
 from swarmlet.model.backups import Backup
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volumes import CopyReport, OperationKind, Volume, VolumeClass, VolumeOperation
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 HIDDEN_USER = "(another stack)"
 DEGRADING_KINDS = (FaultKind.DISK_FULL, FaultKind.UNDER_REPLICATED, FaultKind.CANNOT_FAIL_OVER)

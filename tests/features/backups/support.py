@@ -1,11 +1,11 @@
 """Helpers that drive the leader's decisions about backups on the simulated cluster."""
 
+from swarmlet.features.backup_records.problems import describe_unprotected_data, find_problems
+from swarmlet.features.backup_records.records import records_of, tests_of
 from swarmlet.features.backups.core.restore_tests import build_test_result
 from swarmlet.features.backups.core.results import RunResult, build_result, build_success, find_runs
 from swarmlet.features.backups.core.scheduler import plan_backups
 from swarmlet.features.backups.core.space import Spaces
-from swarmlet.features.volumes.protection.problems import describe_unprotected_data, find_problems
-from swarmlet.features.volumes.protection.records import records_of, tests_of
 from swarmlet.model.backups import (
     NODES_URL,
     Backup,

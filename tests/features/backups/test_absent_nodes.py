@@ -7,11 +7,11 @@ import pytest
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.cluster.transport.errors import NoConnection
+from swarmlet.features.backup_records.problems import find_problems
+from swarmlet.features.backup_records.records import records_of
 from swarmlet.features.backups.schema import StackBackupsView
 from swarmlet.features.backups.upkeep import RepositoryUpkeep
 from swarmlet.features.backups.views import build_stack_view
-from swarmlet.features.volumes.protection.problems import find_problems
-from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.transaction import Transaction
 from tests.features.backups.support import DATA, automatic_cluster, problems, record, report, start_run
 from tests.features.volumes.core.simulation import STACK, Simulation

@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from swarmlet.features.backup_records.problems import describe_problems
+from swarmlet.features.backup_records.records import records_of, repositories_of
 from swarmlet.features.backups.calls import FileCall
 from swarmlet.features.backups.core.access import volume_path
 from swarmlet.features.backups.core.automatic import build_retirement, wants_default_repository
@@ -14,10 +16,7 @@ from swarmlet.features.backups.core.saved_states import find_save_time
 from swarmlet.features.backups.core.space import NodeSpace, Spaces
 from swarmlet.features.backups.disk_share import DiskShare, ShareExhausted
 from swarmlet.features.backups.node_repository import RepositoryServer
-from swarmlet.features.volumes.core.retained import describe_retained_data
-from swarmlet.features.volumes.protection.losses import list_retained_losses
-from swarmlet.features.volumes.protection.problems import describe_problems
-from swarmlet.features.volumes.protection.records import records_of, repositories_of
+from swarmlet.features.volumes.losses import describe_retained_data, list_retained_losses
 from swarmlet.features.volumes.storage.helper.manifest import compute_manifest
 from swarmlet.model.backups import AUTOMATIC_SETTING, BackupPolicy, BackupRequest
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys

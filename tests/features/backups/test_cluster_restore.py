@@ -2,10 +2,10 @@
 
 from swarmlet.features.activity.core import RETENTION_S
 from swarmlet.features.alerts.core.deliveries import find_unsent_results
+from swarmlet.features.backup_records.records import list_stack_records, records_of
 from swarmlet.features.backups.core.methods import find_writers, recall_writers
 from swarmlet.features.backups.core.recovery import build_notification_history, plan_cluster_restore
 from swarmlet.features.backups.core.requests import build_pending_restore
-from swarmlet.features.volumes.protection.records import list_stack_records, records_of
 from swarmlet.model.alerts import INCIDENTS, AlertDelivery, AlertReceiver, Incident
 from swarmlet.model.backups import BackupPolicy
 from swarmlet.model.deployments import Deployment

@@ -2,8 +2,8 @@
 
 import pytest
 
+from swarmlet.features.backup_records.records import repositories_of
 from swarmlet.features.backups.views import _describe_cluster_state
-from swarmlet.features.volumes.protection.records import repositories_of
 from tests.features.backups.test_stack_sets import two_node_stack
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 
+from swarmlet.features.backup_records.records import records_of
 from swarmlet.features.backups.core.recovery import build_backups_import
 from swarmlet.features.backups.core.requests import build_backup_request, build_repository_removal
 from swarmlet.features.volumes.core.requests import build_database_conversion
-from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import BackupPolicy, BackupRequest, Retention
 from swarmlet.model.ids import service_id
 from swarmlet.model.transaction import build_write

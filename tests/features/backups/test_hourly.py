@@ -2,12 +2,12 @@
 
 import pytest
 
+from swarmlet.features.backup_records.records import list_sets, records_of
+from swarmlet.features.backup_records.schedules import describe_schedule, find_schedules
 from swarmlet.features.backups.core.requests import build_backup_request, build_backup_restore
 from swarmlet.features.backups.core.retention import INTERIM_SETS_KEPT, select_expired_sets
 from swarmlet.features.backups.core.scheduler import RETRY_DELAY_S
 from swarmlet.features.volumes.core import requests
-from swarmlet.features.volumes.protection.records import list_sets, records_of
-from swarmlet.features.volumes.protection.schedules import describe_schedule, find_schedules
 from swarmlet.model.backups import Backup, BackupMethod, BackupPolicy, BackupRequest, Retention, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.objects import Stack

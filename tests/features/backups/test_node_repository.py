@@ -4,10 +4,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from swarmlet.features.backup_records.records import repositories_of
 from swarmlet.features.backups.calls import Action, FileCall, FileValue
 from swarmlet.features.backups.keys import build_repository
 from swarmlet.features.backups.node_repository import RepositoryServer
-from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.backups import NODES_URL, RepositoryAccess
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.transaction import Transaction

@@ -4,11 +4,11 @@ from itertools import combinations
 
 import pytest
 
+from swarmlet.features.backup_records.problems import describe_problems
+from swarmlet.features.backup_records.records import list_complete_sets, list_stack_records, records_of
 from swarmlet.features.backups.core.listings import Location, merge_listings
 from swarmlet.features.backups.core.requests import build_backup_restore
 from swarmlet.features.backups.core.results import RunResult, build_result
-from swarmlet.features.volumes.protection.problems import describe_problems
-from swarmlet.features.volumes.protection.records import list_complete_sets, list_stack_records, records_of
 from swarmlet.model.backups import BackupPolicy
 from swarmlet.model.ids import NodeId
 from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement

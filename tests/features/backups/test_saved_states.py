@@ -2,6 +2,8 @@
 
 import pytest
 
+from swarmlet.features.backup_records.problems import STATE_OVERDUE_AFTER_S
+from swarmlet.features.backup_records.records import records_of, repositories_of
 from swarmlet.features.backups.core.recovery import plan_cluster_restore
 from swarmlet.features.backups.core.saved_states import (
     CHANGE_DELAY_S,
@@ -11,8 +13,6 @@ from swarmlet.features.backups.core.saved_states import (
     summarize_changes,
 )
 from swarmlet.features.volumes.core.health import find_faults
-from swarmlet.features.volumes.protection.problems import STATE_OVERDUE_AFTER_S
-from swarmlet.features.volumes.protection.records import records_of, repositories_of
 from swarmlet.model.backups import BackupRepository
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.objects import Stack

@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from swarmlet.features.backup_records.records import list_sets, records_of
 from swarmlet.features.backups.core import scheduler
 from swarmlet.features.backups.core.access import STATE_PATH, derive_password, may_access, volume_path
 from swarmlet.features.backups.core.listings import Location, merge_listings
@@ -15,7 +16,6 @@ from swarmlet.features.backups.core.results import RunResult, build_result
 from swarmlet.features.backups.core.retention import select_expired, select_expired_sets
 from swarmlet.features.backups.core.scheduler import RETRIES, RETRY_DELAY_S
 from swarmlet.features.volumes.core.requests import build_move, build_snapshot
-from swarmlet.features.volumes.protection.records import list_sets, records_of
 from swarmlet.model.backups import (
     BackupMethod,
     BackupPolicy,

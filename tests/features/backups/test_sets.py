@@ -3,6 +3,9 @@
 import pytest
 
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.backup_records import records
+from swarmlet.features.backup_records.problems import STATE_OVERDUE_AFTER_S, describe_problems
+from swarmlet.features.backup_records.records import repositories_of
 from swarmlet.features.backups.core.access import may_access, volume_path
 from swarmlet.features.backups.core.listings import Location, merge_listings
 from swarmlet.features.backups.core.recovery import describe_suspect_backup, plan_cluster_restore
@@ -18,9 +21,6 @@ from swarmlet.features.backups.core.scheduler import plan_backups
 from swarmlet.features.backups.restore_test_clone import build_test_clone
 from swarmlet.features.deployments.undo.timeline import list_restore_points
 from swarmlet.features.volumes.core.requests import build_move
-from swarmlet.features.volumes.protection import records
-from swarmlet.features.volumes.protection.problems import STATE_OVERDUE_AFTER_S, describe_problems
-from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.backups import BackupMethod, BackupPolicy, BackupRequest, RestoreTestMode, Retention, VolumeBackups
 from swarmlet.model.clones import Clone, CloneStep, Sanitizer
 from swarmlet.model.ids import NO_NODE, StackName, VolumeId

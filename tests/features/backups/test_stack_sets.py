@@ -2,6 +2,14 @@
 
 import pytest
 
+from swarmlet.features.backup_records.records import (
+    BackupSet,
+    list_complete_sets,
+    list_stack_records,
+    records_of,
+    repositories_of,
+)
+from swarmlet.features.backup_records.schedules import describe_omitted_data, find_schedules
 from swarmlet.features.backups.core.automatic import wants_default_repository
 from swarmlet.features.backups.core.recovery import plan_cluster_restore
 from swarmlet.features.backups.core.requests import (
@@ -14,14 +22,6 @@ from swarmlet.features.backups.core.results import build_result
 from swarmlet.features.backups.core.saved_states import find_save_time
 from swarmlet.features.backups.core.scheduler import RETRY_DELAY_S
 from swarmlet.features.volumes.core.requests import build_move
-from swarmlet.features.volumes.protection.records import (
-    BackupSet,
-    list_complete_sets,
-    list_stack_records,
-    records_of,
-    repositories_of,
-)
-from swarmlet.features.volumes.protection.schedules import describe_omitted_data, find_schedules
 from swarmlet.model.backups import BackupMethod, BackupPolicy, BackupRepository, BackupRequest, Retention
 from swarmlet.model.clones import Clone
 from swarmlet.model.deployments import Deployment, DeploymentStatus

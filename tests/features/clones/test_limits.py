@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from swarmlet.features.clones.lifecycle import advance_clones
 from swarmlet.features.clones.limits import find_exceeded_limit
 from swarmlet.features.volumes.core.confinement import QuotaUsage, divide_space, identify_copy, may_evict
-from swarmlet.features.volumes.core.retention import is_short_of_space
 from swarmlet.features.volumes.storage.helper.confinement import write_cgroup_limits
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.observed import ExceededLimit, LimitKind
 from swarmlet.model.state import UnreadableObject
+from swarmlet.model.volumes import is_short_of_space
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from tests.features.clones.clone_builders import create_clone, deploy_to_clone, parse_compose

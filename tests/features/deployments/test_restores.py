@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 import pytest
 from msgspec.structs import replace
 
+from swarmlet.features.backup_records.records import records_of
 from swarmlet.features.deployments.undo.restores import (
     ImportedStack,
     RestoreIntent,
@@ -18,7 +19,6 @@ from swarmlet.features.deployments.undo.rollback_requests import find_repeated_r
 from swarmlet.features.deployments.undo.timeline import RestorePoint, SavedHistory, Selector, list_restore_points
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.progress import Decisions, advance_operations
-from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, VolumeId

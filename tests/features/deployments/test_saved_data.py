@@ -10,7 +10,7 @@ from swarmlet.features.deployments.undo.restores import build_restore_start, pla
 from swarmlet.features.deployments.undo.timeline import RestorePoint, Selector, list_restore_points
 from swarmlet.features.deployments.undo.traffic import Examination
 from swarmlet.features.volumes.core import requests
-from swarmlet.features.volumes.protection.losses import list_retained_losses
+from swarmlet.features.volumes.losses import list_retained_losses
 from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.deployments import SAVED_DATA, DeploymentStatus, RestorePointKind, Risk, RiskKind
 from swarmlet.model.ids import NodeId, ServiceId

@@ -9,7 +9,7 @@ from swarmlet.features.deployments.plan import gate
 from swarmlet.features.deployments.plan.risks import SNAPSHOT_S_MAX, judge_snapshot
 from swarmlet.features.deployments.undo.restores import plan_restore
 from swarmlet.features.volumes.core.progress import Decisions, advance_operations
-from swarmlet.features.volumes.snapshot_estimates import SnapshotEstimate
+from swarmlet.features.volumes.snapshots.estimates import SnapshotEstimate
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import DeploymentStatus, Origin, Risk
 from swarmlet.model.ids import NodeId, ServiceId, TaskId

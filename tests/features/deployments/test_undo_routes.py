@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from swarmlet.features.volumes.protection.records import records_of
+from swarmlet.features.backup_records.records import records_of
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import NO_NODE, StackName, VolumeId

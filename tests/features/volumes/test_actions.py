@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Any, cast
 
 from swarmlet.features.volumes.actions import STACK_BULK_TRANSFERS_MAX, ActionRunner
+from swarmlet.features.volumes.copying import ignore_progress
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import Action, ActionKind
 from swarmlet.features.volumes.restorers import Restorers
-from swarmlet.features.volumes.storage.rsync import ignore_progress
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volumes import RestoreSource, RestoreSourceKind, Volume, VolumeOperation

@@ -10,7 +10,7 @@ import pytest
 
 from swarmlet.features.volumes.confinement.reports import LimitReports
 from swarmlet.features.volumes.confinement.space import CopySpace
-from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.jobs import HelperClient
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import StackName

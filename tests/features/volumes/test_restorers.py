@@ -2,8 +2,8 @@
 
 import pytest
 
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.restorers import Restorers
-from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.model.volumes import RestoreSourceKind
 
 

@@ -12,12 +12,12 @@ import pytest
 
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.volumes import snapshot_sets
+from swarmlet.features.volumes.copying import ignore_progress
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
 from swarmlet.features.volumes.storage import barrier
 from swarmlet.features.volumes.storage.barrier import Stage
-from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.freezing import Work
-from swarmlet.features.volumes.storage.rsync import ignore_progress
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import NodeId, StackName, VolumeId
 from swarmlet.model.state import ClusterState

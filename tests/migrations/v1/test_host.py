@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.cluster.pki.trust_file import BadTrustFile, load_trust_bundle
-from swarmlet.features.volumes.core.retention import select_expired
+from swarmlet.features.volumes.snapshots.lifetimes import select_expired
 from swarmlet.features.volumes.storage import disk
 from swarmlet.features.volumes.storage.marker import Marker
 from swarmlet.migrations.v1 import COMMIT, host, markers

@@ -8,11 +8,11 @@ import msgpack
 import pytest
 from apprise import Apprise
 
+from swarmlet.features.backup_records.records import list_sets
 from swarmlet.features.backups.core.access import derive_password_id
 from swarmlet.features.backups.keys import decrypt_access
 from swarmlet.features.git.core.planning import SourcePlanner
 from swarmlet.features.git.core.remotes import RemoteState
-from swarmlet.features.volumes.protection.records import list_sets
 from swarmlet.migrations.v1 import state_obstacles
 from swarmlet.migrations.v1.state import (
     StateNotConvertible,

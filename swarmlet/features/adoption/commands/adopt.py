@@ -31,9 +31,9 @@ from swarmlet.features.deployments.plan.access import find_unread_rules
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.projects.commands.names import find_project
 from swarmlet.features.volumes.commands.operations import confirm_data_loss
+from swarmlet.features.volumes.copying import check_space
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
-from swarmlet.features.volumes.storage.errors import NotEnoughSpace
-from swarmlet.features.volumes.storage.space import check_space
+from swarmlet.features.volumes.errors import NotEnoughSpace
 from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.model.quantities import format_size
 from swarmlet.node.host_reboot import read_boot_id

@@ -13,13 +13,13 @@ from swarmlet.features.adoption.core.planning import Copy, Plan
 from swarmlet.features.adoption.endpoints import HostView
 from swarmlet.features.deployments.commands.docker_volumes import ADOPTION_LOCK
 from swarmlet.features.volumes.commands.operations import wait_for_operation
+from swarmlet.features.volumes.copying import check_space
 from swarmlet.features.volumes.endpoints import CREATE_VOLUME, GET_VOLUME, SET_VOLUME_LOCK
 from swarmlet.features.volumes.schema import VolumeCreateRequest, VolumeLockRequest
 from swarmlet.features.volumes.storage.helper import Refused
 from swarmlet.features.volumes.storage.helper.digest import TIMESTAMP_RESOLUTION_NS
 from swarmlet.features.volumes.storage.helper.linux import TMPFS_MAGIC, read_file_system_type, sync_file_system
 from swarmlet.features.volumes.storage.helper.mirror import Mirror
-from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.quantities import format_size
 
 CHECK_EVERY_BYTES = 32 << 20

@@ -34,10 +34,10 @@ from swarmlet.features.volumes.commands.operations import (
     wait_for_removal,
 )
 from swarmlet.features.volumes.commands.transfers import export_volume
+from swarmlet.features.volumes.copying import check_space
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES, REMOVE_VOLUME, VolumeRemovalQuery
 from swarmlet.features.volumes.schema import VolumeView
 from swarmlet.features.volumes.storage.helper.linux import sync_file_system
-from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.warnings import WarningKind
 

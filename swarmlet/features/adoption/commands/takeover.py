@@ -29,8 +29,8 @@ from swarmlet.features.images.client.save import store_docker_image
 from swarmlet.features.images.commands.progress import show_layer_progress
 from swarmlet.features.projects.commands.compose_files import build_encrypted_deploy_request
 from swarmlet.features.stacks.commands.variables import read_project
+from swarmlet.features.volumes.copying import PASSES_MAX, QUICK_PASS_S
 from swarmlet.features.volumes.storage.helper.linux import sync_file_system
-from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S
 from swarmlet.model.bundles import Bundle
 from swarmlet.model.deployments import RiskKind
 from swarmlet.model.image_reference import ImageReference, qualify_as_docker

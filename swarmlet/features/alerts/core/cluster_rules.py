@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
+from swarmlet.features.backup_records.problems import find_problems
 from swarmlet.features.ingress.certificates.core.planning import DAY_S
 from swarmlet.features.ingress.certificates.core.problems import EXPIRY_WARNING_S, find_missing_certificates, is_in_use
-from swarmlet.features.volumes.protection.problems import find_problems
 from swarmlet.model.alerts import AlertRule
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.certificates import CertificateSource

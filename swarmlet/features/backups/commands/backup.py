@@ -63,7 +63,6 @@ from swarmlet.features.backups.schema import (
 from swarmlet.features.projects.commands.compose_files import ProjectArgument, StackArgument
 from swarmlet.features.projects.commands.default_stack import AllStacksOption, StackFilterArgument, choose_listed_target
 from swarmlet.features.projects.commands.names import require_project
-from swarmlet.features.volumes.backup_schema import BackupView, RestoreTestView
 from swarmlet.features.volumes.commands.operations import (
     ByteCounter,
     VolumeArgument,
@@ -72,6 +71,7 @@ from swarmlet.features.volumes.commands.operations import (
 )
 from swarmlet.features.volumes.commands.transfers import ExportResult
 from swarmlet.features.volumes.endpoints import GET_VOLUME, GET_VOLUME_OPERATION
+from swarmlet.features.volumes.schema import BackupView, RestoreTestView
 from swarmlet.model.backups import DEFAULT_REPOSITORY
 from swarmlet.model.quantities import format_size
 from swarmlet.model.warnings import WarningKind

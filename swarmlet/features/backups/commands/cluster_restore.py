@@ -16,6 +16,7 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store
 from swarmlet.cluster.recovery.backup_file import BackupHeader, read_backup
 from swarmlet.cluster.recovery.recover import RecoveryRefused, restore_backup
+from swarmlet.features.backup_records.records import records_of, repositories_of
 from swarmlet.features.backups.core.access import STATE_PATH, volume_path
 from swarmlet.features.backups.core.recovery import (
     COPIED_DISK,
@@ -36,7 +37,6 @@ from swarmlet.features.backups.repositories import (
 from swarmlet.features.backups.restic import Restic, locate, open_restic
 from swarmlet.features.images.backup import FileRestorer, build_cluster_restore, select_files
 from swarmlet.features.images.store import BlobStore
-from swarmlet.features.volumes.protection.records import records_of, repositories_of
 from swarmlet.migrations.saved_states import load_saved_state
 from swarmlet.model.backups import NODES_URL, REPOSITORIES_DIR, RepositoryAccess, VolumeBackups
 from swarmlet.model.frozen import encode

@@ -8,7 +8,7 @@ The derivation is scrypt (RFC 7914), so that a worker cannot test guesses of the
 import hashlib
 from functools import lru_cache
 
-from swarmlet.features.volumes.protection.records import find_restores, records_of, repositories_of
+from swarmlet.features.backup_records.records import find_restores, records_of, repositories_of
 from swarmlet.model.backups import Backup, BackupRun, VolumeBackups
 from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.identity import NodeRole

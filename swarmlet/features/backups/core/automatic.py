@@ -7,15 +7,15 @@ stay restorable until the new ones have replaced them. When it is removed, it do
 from collections.abc import Iterator
 from itertools import count
 
-from swarmlet.features.backups.core.results import interrupt_run
-from swarmlet.features.volumes.protection.records import has_backups, records_of, repositories_of
-from swarmlet.features.volumes.protection.schedules import (
+from swarmlet.features.backup_records.records import has_backups, records_of, repositories_of
+from swarmlet.features.backup_records.schedules import (
     can_store_on_nodes,
     declares_policy,
     has_automatic_backups,
     lacks_destination,
     list_stacks_with_data,
 )
+from swarmlet.features.backups.core.results import interrupt_run
 from swarmlet.model.backups import AUTOMATIC_SETTING, DEFAULT_REPOSITORY, NODES_URL, Backup, BackupRepository
 from swarmlet.model.settings import SETTINGS, Setting
 from swarmlet.model.state import ClusterState

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator
 
+from swarmlet.features.backup_records.records import find_set, has_backups, records_of
 from swarmlet.features.backups.core.methods import list_restored_together
 from swarmlet.features.backups.core.requests import refuse
-from swarmlet.features.volumes.protection.losses import list_restore_losses, list_unlogged_losses
-from swarmlet.features.volumes.protection.records import find_set, has_backups, records_of
+from swarmlet.features.volumes.losses import list_restore_losses, list_unlogged_losses
 from swarmlet.model.backups import Backup, BackupRepository, VolumeBackups
 from swarmlet.model.ids import StackName
 from swarmlet.model.losses import Loss, LossKind

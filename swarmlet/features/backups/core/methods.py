@@ -5,8 +5,8 @@ from posixpath import normpath
 from typing import NamedTuple
 
 from swarmlet.errors import SwarmletError
+from swarmlet.features.backup_records.records import record_of
 from swarmlet.features.volumes.core.requests import find_group_volumes
-from swarmlet.features.volumes.protection.records import record_of
 from swarmlet.model.backups import BackupMethod, BackupPolicy
 from swarmlet.model.objects import Service
 from swarmlet.model.state import ClusterState

@@ -3,8 +3,8 @@
 from collections import Counter
 from collections.abc import Container, Sequence
 
-from swarmlet.features.volumes.protection.records import find_storage_nodes, record_of, records_of
-from swarmlet.features.volumes.protection.redundancy import find_wanted_redundancy, measure_redundancy
+from swarmlet.features.backup_records.records import find_storage_nodes, record_of, records_of
+from swarmlet.features.backup_records.redundancy import find_wanted_redundancy, measure_redundancy
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage

@@ -6,8 +6,7 @@ A volume's record keeps naming its former node, so its services wait, and never 
 from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from swarmlet.features.backups.core.retention import merge_retentions
-from swarmlet.features.volumes.protection.records import (
+from swarmlet.features.backup_records.records import (
     IDLE,
     BackupSet,
     build_record_write,
@@ -17,7 +16,8 @@ from swarmlet.features.volumes.protection.records import (
     repositories_of,
     tests_of,
 )
-from swarmlet.features.volumes.protection.schedules import list_set_volumes
+from swarmlet.features.backup_records.schedules import list_set_volumes
+from swarmlet.features.backups.core.retention import merge_retentions
 from swarmlet.model.activity import RESTORE_ENTRY, Activity, ActivityKind
 from swarmlet.model.alerts import INCIDENTS
 from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestStep, VolumeBackups

@@ -5,14 +5,7 @@ All builders raise `AdmissionError`.
 
 from collections.abc import Mapping, Sequence
 
-from swarmlet.features.backups.core.automatic import build_opt_out
-from swarmlet.features.backups.core.methods import list_restored_together, policy_of
-from swarmlet.features.backups.core.restore_tests import build_test_start
-from swarmlet.features.backups.core.results import interrupt_run
-from swarmlet.features.volumes.core.cluster import is_available, may_hold_data, node_name
-from swarmlet.features.volumes.core.operations import NewOperation
-from swarmlet.features.volumes.core.requests import build_restore, choose_node, new_volume
-from swarmlet.features.volumes.protection.records import (
+from swarmlet.features.backup_records.records import (
     BackupSet,
     build_record_write,
     build_state_outdated,
@@ -29,7 +22,7 @@ from swarmlet.features.volumes.protection.records import (
     records_of,
     repositories_of,
 )
-from swarmlet.features.volumes.protection.schedules import (
+from swarmlet.features.backup_records.schedules import (
     advise_destination,
     can_store_on_nodes,
     find_schedules,
@@ -37,6 +30,12 @@ from swarmlet.features.volumes.protection.schedules import (
     list_set_volumes,
     policy_of_set,
 )
+from swarmlet.features.backups.core.automatic import build_opt_out
+from swarmlet.features.backups.core.methods import list_restored_together, policy_of
+from swarmlet.features.backups.core.restore_tests import build_test_start
+from swarmlet.features.backups.core.results import interrupt_run
+from swarmlet.features.volumes.core.operations import NewOperation
+from swarmlet.features.volumes.core.requests import build_restore, choose_node, new_volume
 from swarmlet.model.backups import (
     BACKUP_REPOSITORIES,
     VOLUME_BACKUPS,
@@ -54,6 +53,7 @@ from swarmlet.model.volumes import MANAGED_CLASSES, RestoreSource, RestoreSource
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import not_found_error
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available, may_hold_data, node_name
 
 LATEST = "latest"
 

@@ -8,11 +8,11 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 
 from swarmlet.errors import escape_unprintable
+from swarmlet.features.backup_records.records import build_state_outdated, find_set, records_of, tests_of
+from swarmlet.features.backup_records.schedules import policy_of_set
 from swarmlet.features.backups.core.methods import policy_of
 from swarmlet.features.volumes.core.confinement import describe_reported_limit, find_reported_limits
 from swarmlet.features.volumes.core.requests import build_volume_removals
-from swarmlet.features.volumes.protection.records import build_state_outdated, find_set, records_of, tests_of
-from swarmlet.features.volumes.protection.schedules import policy_of_set
 from swarmlet.model.backups import (
     ERROR_CHARACTERS_MAX,
     Backup,

@@ -6,10 +6,7 @@ from typing import Annotated
 from pydantic import Field
 
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.backups.core.restore_tests import build_test_start
-from swarmlet.features.backups.core.retention import find_suspect_since, merge_retentions, select_expired_sets
-from swarmlet.features.volumes.core.operations import find_origins
-from swarmlet.features.volumes.protection.records import (
+from swarmlet.features.backup_records.records import (
     BackupSet,
     build_state_outdated,
     find_backups_in_use,
@@ -17,7 +14,10 @@ from swarmlet.features.volumes.protection.records import (
     records_of,
     repositories_of,
 )
-from swarmlet.features.volumes.protection.schedules import declares_policy, policy_of_set
+from swarmlet.features.backup_records.schedules import declares_policy, policy_of_set
+from swarmlet.features.backups.core.restore_tests import build_test_start
+from swarmlet.features.backups.core.retention import find_suspect_since, merge_retentions, select_expired_sets
+from swarmlet.features.volumes.core.operations import find_origins
 from swarmlet.model.backups import (
     BACKUPS_MAX,
     ERROR_CHARACTERS_MAX,

@@ -8,8 +8,8 @@ Interim sets have a rule of their own, so hourly backups never shorten the histo
 from collections.abc import Container, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 
-from swarmlet.features.volumes.protection.records import BackupSet, list_sets
-from swarmlet.features.volumes.protection.schedules import INTERIM_INTERVAL_S
+from swarmlet.features.backup_records.records import BackupSet, list_sets
+from swarmlet.features.backup_records.schedules import INTERIM_INTERVAL_S
 from swarmlet.model.backups import Retention, VolumeBackups
 
 INTERIM_SETS_KEPT = 24

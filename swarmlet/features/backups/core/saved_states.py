@@ -6,9 +6,9 @@ would have to repeat after a restore, such as a deployment or a secret.
 
 from math import inf
 
+from swarmlet.features.backup_records.records import list_backups_in
+from swarmlet.features.backup_records.schedules import has_automatic_backups
 from swarmlet.features.backups.core.scheduler import CLOCK_SKEW_MAX_S, RETRY_DELAY_S
-from swarmlet.features.volumes.protection.records import list_backups_in
-from swarmlet.features.volumes.protection.schedules import has_automatic_backups
 from swarmlet.model import images
 from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.backups import DEFAULT_REPOSITORY, BackupRepository

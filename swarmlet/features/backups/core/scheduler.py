@@ -11,6 +11,33 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from swarmlet.features.backup_records.records import (
+    BackupSet,
+    build_record_write,
+    find_left_out,
+    find_newest_set,
+    is_being_tested,
+    list_complete_sets,
+    list_stack_records,
+    next_scheduled,
+    record_of,
+    records_of,
+    repositories_of,
+    tests_of,
+)
+from swarmlet.features.backup_records.redundancy import (
+    find_wanted_redundancy,
+    is_spread_over_nodes,
+    measure_redundancy,
+    measure_set_redundancy,
+)
+from swarmlet.features.backup_records.schedules import (
+    find_interim_interval_s,
+    find_schedules,
+    is_unasked,
+    list_set_volumes,
+    policy_of_set,
+)
 from swarmlet.features.backups.core.automatic import remove_empty_retired
 from swarmlet.features.backups.core.methods import (
     BackupFailed,
@@ -32,36 +59,8 @@ from swarmlet.features.backups.core.results import (
     is_overtaken,
 )
 from swarmlet.features.backups.core.space import RoomPlan, Spaces, build_thinning, plan_room
-from swarmlet.features.volumes.core.cluster import is_available, is_lost, is_missing, node_name
 from swarmlet.features.volumes.core.operations import find_origins
 from swarmlet.features.volumes.core.requests import build_cancel, build_snapshot_set
-from swarmlet.features.volumes.protection.records import (
-    BackupSet,
-    build_record_write,
-    find_left_out,
-    find_newest_set,
-    is_being_tested,
-    list_complete_sets,
-    list_stack_records,
-    next_scheduled,
-    record_of,
-    records_of,
-    repositories_of,
-    tests_of,
-)
-from swarmlet.features.volumes.protection.redundancy import (
-    find_wanted_redundancy,
-    is_spread_over_nodes,
-    measure_redundancy,
-    measure_set_redundancy,
-)
-from swarmlet.features.volumes.protection.schedules import (
-    find_interim_interval_s,
-    find_schedules,
-    is_unasked,
-    list_set_volumes,
-    policy_of_set,
-)
 from swarmlet.model.backups import (
     DEFAULT_REPOSITORY,
     HOURLY_LEVEL,
@@ -84,6 +83,7 @@ from swarmlet.model.volumes import OperationKind, OperationStep, Volume, VolumeO
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available, is_lost, is_missing, node_name
 
 RETRIES = 3
 """The retries of a failed scheduled backup. There are few, because each attempt may copy the volumes."""

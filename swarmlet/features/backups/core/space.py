@@ -10,10 +10,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from swarmlet.features.backups.core.access import volume_path
-from swarmlet.features.backups.core.placement import choose_storage_nodes
-from swarmlet.features.volumes.core.cluster import live_report, node_name
-from swarmlet.features.volumes.protection.records import (
+from swarmlet.features.backup_records.records import (
     BackupSet,
     build_state_outdated,
     find_backups_in_use,
@@ -22,6 +19,8 @@ from swarmlet.features.volumes.protection.records import (
     record_of,
     records_of,
 )
+from swarmlet.features.backups.core.access import volume_path
+from swarmlet.features.backups.core.placement import choose_storage_nodes
 from swarmlet.model.backups import BACKUPS_MAX, DEFAULT_REPOSITORY, VolumeBackups
 from swarmlet.model.ids import NodeId
 from swarmlet.model.quantities import format_name_list, format_size
@@ -30,6 +29,7 @@ from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import SHORT_OF_SPACE_RESERVES, Volume, compute_reserve_bytes
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import live_report, node_name
 
 DISK_SHARE = 0.2
 FREE_SHARE_MIN = 0.1

@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from swarmlet.api.schema.services import ServiceState, ServiceView
 from swarmlet.errors import SwarmletError
-from swarmlet.features.volumes.core.cluster import absence_s, node_name
 from swarmlet.model.clones import Clone
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import NodeId, ServiceId, StackName
@@ -18,6 +17,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.volumes.data_nodes import absence_s, node_name
 
 BlockedAttempts = Mapping[str, Collection[str]]
 """By service name, the destinations that a clone's isolation has denied."""

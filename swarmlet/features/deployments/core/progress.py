@@ -18,7 +18,6 @@ from swarmlet.features.deployments.stages import conversions, overlap
 from swarmlet.features.deployments.stages.saved_data import maintain_saved_data
 from swarmlet.features.deployments.undo import quiescence, rollback
 from swarmlet.features.deployments.undo.restores import build_restore_start, plan_restore
-from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures, volumes_of
 from swarmlet.features.volumes.core.progress import Decisions, advance_jointly, is_prepared
@@ -46,6 +45,7 @@ from swarmlet.workloads.controllers.services import login_changes
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, list_services, refuse
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end, build_status
+from swarmlet.workloads.controllers.volumes.data_nodes import is_data_lost
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 from swarmlet.workloads.memory.record import build_memory_deletions
 

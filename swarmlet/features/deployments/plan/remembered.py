@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.backup_records.records import records_of
 from swarmlet.features.deployments.plan.decisions import find_replaced_edit, judge_supersession
-from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.deployments import Deployment, Risk, RiskKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.rehearsals import RehearsalOutcome

@@ -9,8 +9,7 @@ from posixpath import normpath
 
 from swarmlet.api.schema.stacks import SentPathView
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.volumes.core.cluster import is_data_lost, node_name
-from swarmlet.features.volumes.snapshot_estimates import SnapshotEstimate
+from swarmlet.features.volumes.snapshots.estimates import SnapshotEstimate
 from swarmlet.model.databases import (
     DatabaseKind,
     identify_server,
@@ -32,6 +31,7 @@ from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.volumes.data_nodes import is_data_lost, node_name
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.memory.passwords import list_logins
 

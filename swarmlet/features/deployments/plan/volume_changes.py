@@ -8,16 +8,16 @@ from msgspec.structs import replace
 from swarmlet._util.channel import run_all
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.schema.volume_plans import VolumePlanView
-from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS, find_drain_obstacle, find_faults, find_used_bytes
-from swarmlet.features.volumes.protection.losses import find_lost_writes_start
-from swarmlet.features.volumes.snapshot_estimates import measure_size
+from swarmlet.features.volumes.losses import find_lost_writes_start
+from swarmlet.features.volumes.snapshots.estimates import measure_size
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NODES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import VolumeClaim, VolumeUsage
 from swarmlet.model.volumes import MANAGED_CLASSES, VOLUMES, OperationKind, Volume, VolumeOperation
+from swarmlet.workloads.controllers.volumes.data_nodes import is_data_lost
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
 SIZED_ACTIONS = ("release", "move", "convert", "restore", "remove", "lose")

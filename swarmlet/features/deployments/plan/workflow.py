@@ -63,7 +63,7 @@ from swarmlet.features.deployments.undo.detached_data import find_detached_data
 from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.features.ingress.certificates.imports import CertificateImporter, ValidatedCertificate
 from swarmlet.features.secrets.changes import SecretWrites, encrypt_stack_files
-from swarmlet.features.volumes.snapshot_estimates import estimate_snapshot
+from swarmlet.features.volumes.snapshots.estimates import estimate_snapshot
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.deployments import Deployment, Risk
 from swarmlet.model.ids import ServiceId, StackName

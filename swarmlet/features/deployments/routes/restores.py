@@ -13,6 +13,7 @@ from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
+from swarmlet.features.backup_records.records import repositories_of
 from swarmlet.features.backups.core.requests import build_backup_sources
 from swarmlet.features.backups.stack_restore import SavedServices, SavedStack, SavedStackReader, lacks_images
 from swarmlet.features.clones.creation import CloneBuilder
@@ -38,8 +39,6 @@ from swarmlet.features.deployments.undo.timeline import (
 )
 from swarmlet.features.deployments.witnesses import examine_server
 from swarmlet.features.volumes.calls import VolumeCalls
-from swarmlet.features.volumes.core.cluster import is_available
-from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.access import Permission
 from swarmlet.model.backups import DEFAULT_REPOSITORY
 from swarmlet.model.databases import looks_like_database
@@ -56,6 +55,7 @@ from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.encryption.variables import build_variables_restore
 from swarmlet.workloads.memory.recall import build_restore_memory

@@ -6,7 +6,6 @@ snapshot has been copied. Their specs do not change, so the next deployment over
 """
 
 from swarmlet.features.deployments.undo.quiescence import is_pulling
-from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, stack_of
 from swarmlet.model.objects import Service, Task
@@ -15,6 +14,7 @@ from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import OVERLAP_HOLD
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 
 def build_stops(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:

@@ -7,12 +7,12 @@ snapshots in the nodes' reports.
 from collections.abc import Iterator
 
 from swarmlet.features.deployments.undo.timeline import History
-from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.model.deployments import LAST_RELEASE_ID, SAVED_DATA, SAVED_DATA_LEVEL, Deployment, SavedData
 from swarmlet.model.ids import NodeId, StackName, VolumeId
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volumes import Volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 
 def maintain_saved_data(inputs: ReconcileInput, stack: StackName) -> Iterator[Transaction]:

@@ -5,8 +5,7 @@ from typing import NamedTuple
 
 from swarmlet.features.deployments.undo.timeline import RestorePoint
 from swarmlet.features.deployments.undo.traffic import Examination
-from swarmlet.features.volumes.core.cluster import is_data_lost
-from swarmlet.features.volumes.protection.losses import describe_replacement_loss, list_unlogged_losses
+from swarmlet.features.volumes.losses import describe_replacement_loss, list_unlogged_losses
 from swarmlet.model.databases import DatabaseKind, identify_image
 from swarmlet.model.deployments import DeploymentStatus, RestorePointKind, RiskKind
 from swarmlet.model.ids import ServiceId, StackName
@@ -23,6 +22,7 @@ from swarmlet.network.routing.opened_routes import list_protection_losses
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services.login_changes import find_login_change
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.volumes.data_nodes import is_data_lost
 
 Examinations = Mapping[ServiceId, Examination]
 """What the database servers that run now have said about themselves."""

@@ -16,7 +16,6 @@ what makes a typical stack quiescent: otherwise the old task would acknowledge w
 
 from collections.abc import Iterator
 
-from swarmlet.features.volumes.core.cluster import is_available, live_report, node_name
 from swarmlet.features.volumes.core.operations import find_origins
 from swarmlet.model.deployments import Deployment, DeploymentStatus, TrafficWatch, WatchStep
 from swarmlet.model.ids import service_id, stack_of
@@ -34,6 +33,7 @@ from swarmlet.model.volume_claims import list_written_volumes, tasks_using, writ
 from swarmlet.model.volumes import OperationKind, VolumeClass
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available, live_report, node_name
 
 WATCH_LEVEL = 2
 """The feature level from which all nodes record traffic, and `Deployment.watch` is stored."""

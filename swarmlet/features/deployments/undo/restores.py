@@ -20,7 +20,6 @@ from swarmlet.features.deployments.undo.timeline import (
     choose_restore_point,
     is_in_history,
 )
-from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.operations import NewOperation, find_origins, start_operation
 from swarmlet.features.volumes.core.requests import build_restore, new_volume
 from swarmlet.model.clones import CloneStep
@@ -39,6 +38,7 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import login_changes
 from swarmlet.workloads.controllers.stacks import deployments, lifecycle
 from swarmlet.workloads.controllers.stacks.commands import apply_deployment
+from swarmlet.workloads.controllers.volumes.data_nodes import is_data_lost
 
 
 class ImportedStack(NamedTuple):

@@ -13,8 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import NamedTuple
 
-from swarmlet.features.volumes.core.cluster import is_available, live_report, node_name
-from swarmlet.features.volumes.protection.records import (
+from swarmlet.features.backup_records.records import (
     BackupSet,
     list_complete_sets,
     list_readable_nodes,
@@ -47,6 +46,7 @@ from swarmlet.workloads.admission import RefusalKind
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import apply_deployment
 from swarmlet.workloads.controllers.stacks.deployments import refuse, require_activated
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available, live_report, node_name
 
 UNSETTLED_STATUSES = (
     DeploymentStatus.STOPPING,

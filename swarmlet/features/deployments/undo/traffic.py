@@ -9,7 +9,6 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 from swarmlet.features.deployments.undo import quiescence
-from swarmlet.features.volumes.core.cluster import is_available, node_name
 from swarmlet.model.deployments import Deployment, TrafficWatch, WatchStep
 from swarmlet.model.ids import NodeId, TaskId, stack_of
 from swarmlet.model.objects import Task
@@ -18,6 +17,7 @@ from swarmlet.model.traffic import TrafficReport
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available, node_name
 
 NODES_MAX = 32
 """A new task on any further node ends the watch."""

@@ -12,11 +12,11 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
+from swarmlet.features.backup_records.records import records_of
 from swarmlet.features.machines.reboot.health import find_degraded_services, find_regressions, measure_baseline
 from swarmlet.features.machines.reboot.impact import RebootImpact
 from swarmlet.features.machines.upgrade.core import NO_REPORT, TEXT_CHARS_MAX, Survey
 from swarmlet.features.volumes.core.operations import describe_operation
-from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import FieldOf
 from swarmlet.model.ids import NodeId, ServiceId

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from swarmlet.features.machines.reboot.impact import is_serving
-from swarmlet.features.volumes.core.cluster import has_role
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS, FaultKind, find_faults
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Service, Task
@@ -15,6 +14,7 @@ from swarmlet.model.reboots import HealthBaseline
 from swarmlet.model.spec import ServiceMode
 from swarmlet.model.volumes import MANAGED_CLASSES, CopyRole, Volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import has_role
 
 MISSING_COPY_KINDS = (*UNAVAILABLE_KINDS, FaultKind.UNDER_REPLICATED)
 

@@ -26,10 +26,10 @@ from swarmlet.features.pools.core.provider_log import CallRecord, Listing, Provi
 from swarmlet.features.pools.core.safety import describe_outage
 from swarmlet.features.pools.core.scale_down import DrainCandidate, advance_drain, find_drain_candidates, start_drain
 from swarmlet.features.pools.core.scale_up import count_missing, record_unsatisfied, scale_up
-from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.model.machines import Machine, MachineState
 from swarmlet.model.transaction import Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 STABLE_S = 30.0
 """How long after an election or an outage no server is removed, so that the nodes can report their state first."""

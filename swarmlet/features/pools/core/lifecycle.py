@@ -14,7 +14,6 @@ from swarmlet.features.pools.core.context import PROVISIONING_STATES, Autoscaler
 from swarmlet.features.pools.core.effects import CREATE_START_S, MACHINE_LABEL, DeleteServer, ListServers, ProblemKind
 from swarmlet.features.pools.core.provider_log import IDLE_POLL_S, CallRecord
 from swarmlet.features.pools.core.safety import build_data_guards, find_removal_obstacle
-from swarmlet.features.volumes.core.cluster import absence_s, is_available
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.authority import JOIN_TOKENS
 from swarmlet.model.ids import NO_NODE, NodeId
@@ -23,6 +22,7 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Transaction, Versioned
 from swarmlet.workloads.controllers.nodes.roles import build_node_removal
+from swarmlet.workloads.controllers.volumes.data_nodes import absence_s, is_available
 
 UNCONFIRMED_S = 90.0
 """How long to wait for a server to appear in a listing when the result of its create call is unknown."""

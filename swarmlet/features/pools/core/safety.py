@@ -8,8 +8,7 @@ from itertools import chain, islice
 from typing import Any
 
 from swarmlet.features.images.distribution.placement import count_leaving_blobs, is_draining
-from swarmlet.features.volumes.core.cluster import has_role, is_available
-from swarmlet.features.volumes.core.retained import describe_retained_data
+from swarmlet.features.volumes.losses import describe_retained_data
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
@@ -18,6 +17,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Versioned
 from swarmlet.model.volumes import CopyRole
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import has_role, is_available
 
 UNREACHABLE_SHARE_MAX = 1 / 3
 """If a larger share of the nodes is unreachable, a network partition is assumed."""

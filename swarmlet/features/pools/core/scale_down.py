@@ -16,13 +16,13 @@ from swarmlet.features.pools.core.effects import ProblemKind
 from swarmlet.features.pools.core.lifecycle import start_deletion
 from swarmlet.features.pools.core.safety import find_removal_obstacle, is_handing_over_data
 from swarmlet.features.pools.core.scale_up import count_missing
-from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.model.ids import NodeId
 from swarmlet.model.machines import Machine, MachineState
 from swarmlet.model.objects import Drain, Task
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.view.task import occupies_node
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 from swarmlet.workloads.scheduler import PlacementRequest
 
 UNDERUSED_SHARE = 0.5

@@ -25,7 +25,6 @@ from swarmlet.features.pools.core.context import (
 )
 from swarmlet.features.pools.core.demand import Demand, place_all
 from swarmlet.features.pools.core.effects import ProblemKind, Purchase, build_node_labels
-from swarmlet.features.volumes.core.cluster import absence_s
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.machines import POOL_MACHINES_MAX, Machine, MachineOffer, MachineState
@@ -34,6 +33,7 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.model.spec import Resources
 from swarmlet.workloads.controllers.nodes.records import LINUX, WORKER, build_scheduler_node
+from swarmlet.workloads.controllers.volumes.data_nodes import absence_s
 from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest, SchedulerNode, Unplaceable, filters
 from swarmlet.workloads.scheduler.rules import SchedulerRules
 

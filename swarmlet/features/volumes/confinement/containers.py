@@ -13,8 +13,8 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.confinement.reports import LimitReports
 from swarmlet.features.volumes.confinement.space import CopySpace
 from swarmlet.features.volumes.core.confinement import compute_memory_limit, identify_copy, is_own_memory_limit
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.disk import Disk
-from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.model.ids import StackName, TaskId, stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import ExceededLimit, LimitKind

@@ -20,6 +20,7 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.confinement.quotas import FileSystemQuota, Quota, SubvolumeQuota
 from swarmlet.features.volumes.confinement.reports import LimitReports
+from swarmlet.features.volumes.copying import WATCH_INTERVAL_S
 from swarmlet.features.volumes.core.confinement import (
     SPARE_SHARE,
     QuotaUsage,
@@ -28,17 +29,15 @@ from swarmlet.features.volumes.core.confinement import (
     list_copies_on,
     may_evict,
 )
-from swarmlet.features.volumes.core.retention import is_short_of_space
-from swarmlet.features.volumes.storage.errors import NotEnoughSpace, StorageError
+from swarmlet.features.volumes.errors import NotEnoughSpace, StorageError
 from swarmlet.features.volumes.storage.helper import CONFINED_NAME
 from swarmlet.features.volumes.storage.marker import TreeKind
-from swarmlet.features.volumes.storage.space import WATCH_INTERVAL_S
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import StackName, VolumeId, stack_of
 from swarmlet.model.observed import ExceededLimit, LimitKind
 from swarmlet.model.quantities import format_size
 from swarmlet.model.state import ClusterState
-from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, Volume, VolumeClass, compute_reserve_bytes
+from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, Volume, VolumeClass, compute_reserve_bytes, is_short_of_space
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
 

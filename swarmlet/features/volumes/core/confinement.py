@@ -8,7 +8,6 @@ from collections.abc import Collection, Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
-from swarmlet.features.volumes.core.cluster import node_name
 from swarmlet.model.ids import NodeId, StackName, VolumeId, stack_of
 from swarmlet.model.observed import ExceededLimit, LimitKind
 from swarmlet.model.quantities import format_size
@@ -16,6 +15,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import users_of
 from swarmlet.model.volumes import SHORT_OF_SPACE_RESERVES, compute_reserve_bytes
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import node_name
 
 SPARE_SHARE = 0.75
 """The share of the spare disk space and memory that all copies get together."""

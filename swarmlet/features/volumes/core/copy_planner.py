@@ -16,7 +16,7 @@ from msgspec import Struct
 from swarmlet._util.backoff import Backoff
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.operations import ERROR_CHARACTERS_MAX
-from swarmlet.features.volumes.core.retention import list_points
+from swarmlet.features.volumes.core.points import list_points
 from swarmlet.features.volumes.storage.copies import CREATE, Copy, SyncSnapshot
 from swarmlet.model.volumes import (
     CLONE_SNAPSHOT_PREFIX,

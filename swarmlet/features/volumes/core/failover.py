@@ -9,7 +9,14 @@ tried once per outage; after that the volume waits for its primary or for an ope
 
 from collections.abc import Sequence
 
-from swarmlet.features.volumes.core.cluster import (
+from swarmlet.features.volumes.core.operations import build_failure, find_failures, start_operation
+from swarmlet.features.volumes.core.progress import Decisions
+from swarmlet.model.ids import NodeId
+from swarmlet.model.objects import NODES, NodeStatus
+from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, tasks_using
+from swarmlet.model.volumes import CopyRole, OperationKind, OperationStep, Volume, VolumeOperation
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import (
     find_refusals,
     group_volumes_on_node,
     has_role,
@@ -18,13 +25,6 @@ from swarmlet.features.volumes.core.cluster import (
     live_report,
     node_name,
 )
-from swarmlet.features.volumes.core.operations import build_failure, find_failures, start_operation
-from swarmlet.features.volumes.core.progress import Decisions
-from swarmlet.model.ids import NodeId
-from swarmlet.model.objects import NODES, NodeStatus
-from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, tasks_using
-from swarmlet.model.volumes import CopyRole, OperationKind, OperationStep, Volume, VolumeOperation
-from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 
 def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:

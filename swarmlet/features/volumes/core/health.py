@@ -6,15 +6,6 @@ from enum import StrEnum
 from msgspec import Struct
 
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.volumes.core.cluster import (
-    absence_s,
-    find_refusals,
-    group_volumes_on_node,
-    has_role,
-    is_missing,
-    live_report,
-    node_name,
-)
 from swarmlet.features.volumes.core.operations import describe_operation, find_failures
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
@@ -32,6 +23,15 @@ from swarmlet.model.volumes import (
     VolumeOperation,
 )
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import (
+    absence_s,
+    find_refusals,
+    group_volumes_on_node,
+    has_role,
+    is_missing,
+    live_report,
+    node_name,
+)
 from swarmlet.workloads.controllers.volumes.waits import has_backup, immovable_reason
 
 NEARLY_FULL_SHARE = 0.1

@@ -5,7 +5,13 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from swarmlet._util.backoff import Backoff
-from swarmlet.features.volumes.core.cluster import (
+from swarmlet.features.volumes.core.operations import deleted_volumes, find_failures, find_origins, start_operation
+from swarmlet.features.volumes.core.progress import Decisions
+from swarmlet.model.ids import NodeId
+from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, find_initializing_volumes, is_scratch_volume
+from swarmlet.model.volumes import CopyRole, OperationKind, Volume, VolumeClass, VolumeRef
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import (
     absence_s,
     find_refusals,
     group_volumes_on_node,
@@ -17,12 +23,6 @@ from swarmlet.features.volumes.core.cluster import (
     rank_targets,
     zone_of,
 )
-from swarmlet.features.volumes.core.operations import deleted_volumes, find_failures, find_origins, start_operation
-from swarmlet.features.volumes.core.progress import Decisions
-from swarmlet.model.ids import NodeId
-from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, find_initializing_volumes, is_scratch_volume
-from swarmlet.model.volumes import CopyRole, OperationKind, Volume, VolumeClass, VolumeRef
-from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 
 MOVES_MAX = 2

@@ -4,14 +4,14 @@ A point is a set of the whole stack, so all its volumes follow one schedule: the
 longest `keep_snapshots` that any of them has. Every node derives the same plan from the committed state.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, find_initializing_volumes, list_stack_volumes
-from swarmlet.model.volumes import SnapshotInfo, Volume, VolumeClass, VolumeRef
+from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, SnapshotInfo, Volume, VolumeClass, VolumeRef
 
 
 class PointPlan(Struct, frozen=True):
@@ -66,3 +66,9 @@ def can_take_point(state: ClusterState, plan: PointPlan) -> bool:
         if volume.volume_class is not VolumeClass.BTRFS or volume.operation or volume.id in initializing_ids:
             return False
     return not plan.plain_volumes
+
+
+def list_points(snapshots: Iterable[SnapshotInfo]) -> list[SnapshotInfo]:
+    """Return the points in time among a volume's snapshots, oldest first."""
+    points = [info for info in snapshots if info.name.startswith(POINT_SNAPSHOT_PREFIX)]
+    return sorted(points, key=lambda info: info.created_at)

@@ -11,7 +11,6 @@ from contextlib import AbstractContextManager
 from msgspec import Struct, field
 
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.volumes.core.cluster import is_available, is_lost, is_missing, live_report, node_name
 from swarmlet.features.volumes.core.operations import (
     build_failure,
     build_step,
@@ -36,6 +35,7 @@ from swarmlet.model.volumes import (
 )
 from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available, is_lost, is_missing, live_report, node_name
 from swarmlet.workloads.controllers.volumes.fencing import check_fencing
 
 RESPONSE_TIMEOUT_S = 120.0

@@ -9,17 +9,6 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
-from swarmlet.features.volumes.core.cluster import (
-    find_refusals,
-    group_volumes_on_node,
-    is_available,
-    is_data_lost,
-    is_lost,
-    is_missing,
-    live_report,
-    node_name,
-    rank_targets,
-)
 from swarmlet.features.volumes.core.operations import (
     CANCELLED,
     NewOperation,
@@ -62,6 +51,17 @@ from swarmlet.model.volumes import (
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import not_found_error
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import (
+    find_refusals,
+    group_volumes_on_node,
+    is_available,
+    is_data_lost,
+    is_lost,
+    is_missing,
+    live_report,
+    node_name,
+    rank_targets,
+)
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 
 NAME_CHARACTERS_MAX = 200

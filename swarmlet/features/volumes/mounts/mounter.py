@@ -22,12 +22,12 @@ from msgspec.structs import replace
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.confinement.containers import CopyContainers
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.mounts import decisions
 from swarmlet.features.volumes.mounts.host_paths import HostPathProber, PathState, read_path_state
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.mounts.staging import HostPathStager
-from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import VolumeId, stack_of
 from swarmlet.model.objects import Task

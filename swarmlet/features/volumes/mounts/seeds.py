@@ -10,7 +10,7 @@ from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.features.images.bundles import BundleReader, InvalidBundle
 from swarmlet.features.images.catalog.health import is_bundle_lost
 from swarmlet.features.volumes.core.merge_plan import MergePlanner
-from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.helper.merge import UNFINISHED_FILL_NAME
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.bundles import BundleIndex

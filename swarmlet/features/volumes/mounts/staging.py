@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from weakref import WeakValueDictionary
 
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.mounts.decisions import select_confined_paths
-from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.helper import STAGING_NAME
 from swarmlet.features.volumes.storage.helper.staging import PathFailure, PathRequest
 from swarmlet.features.volumes.storage.jobs import Job

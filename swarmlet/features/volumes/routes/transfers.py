@@ -18,7 +18,7 @@ from swarmlet.features.volumes import endpoints
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core import requests as builders
 from swarmlet.features.volumes.core.operations import NewOperation, describe_operation
-from swarmlet.features.volumes.protection.losses import describe_replacement_loss
+from swarmlet.features.volumes.losses import describe_replacement_loss
 from swarmlet.features.volumes.routes.volumes import (
     build_new_volume,
     locate_snapshot,

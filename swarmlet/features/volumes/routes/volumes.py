@@ -23,16 +23,15 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.features.volumes import endpoints, schema
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core import requests as builders
-from swarmlet.features.volumes.core.cluster import live_report
 from swarmlet.features.volumes.core.operations import CANCELLED, NewOperation, describe_operation
 from swarmlet.features.volumes.endpoints import VolumeRemovalQuery
-from swarmlet.features.volumes.measurements import Measurements
-from swarmlet.features.volumes.protection.losses import (
+from swarmlet.features.volumes.losses import (
     describe_snapshot_loss,
     list_failover_losses,
     list_restore_losses,
     list_unlogged_losses,
 )
+from swarmlet.features.volumes.measurements import Measurements
 from swarmlet.features.volumes.schema import (
     VolumeCreateRequest,
     VolumeLockRequest,
@@ -63,6 +62,7 @@ from swarmlet.workloads.admission.tenancy import may_create_volume
 from swarmlet.workloads.controllers.nodes.commands import find_stored_node
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.view.pods import pod_key_of
+from swarmlet.workloads.controllers.volumes.data_nodes import live_report
 
 OPERATORS_KINDS = (OperationKind.MOVE, OperationKind.FAILOVER)
 """The operations that choose where data lives. They need the `operate` permission, and the others `deploy`."""

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterable
 
-from swarmlet.features.volumes.storage.errors import TransferFailed
+from swarmlet.features.volumes.errors import TransferFailed
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient, Job
 
 GZIP_MAGIC = b"\x1f\x8b\x08"

@@ -17,7 +17,7 @@ from enum import StrEnum
 from pydantic import Field
 
 from swarmlet._util.channel import run_all
-from swarmlet.features.volumes.storage.errors import TransferFailed
+from swarmlet.features.volumes.errors import TransferFailed
 from swarmlet.features.volumes.storage.freezing import Work
 from swarmlet.features.volumes.storage.link import Link
 from swarmlet.model.frozen import FrozenModel

@@ -31,11 +31,11 @@ from pydantic import ValidationError
 
 from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import open_atomic_replacement, sync_directory
-from swarmlet.features.volumes.storage.errors import CopyMissing, StorageError
+from swarmlet.features.volumes.copying import check_space
+from swarmlet.features.volumes.errors import CopyMissing, StorageError
 from swarmlet.features.volumes.storage.helper import CONFINED_MOUNT_NAME, CONFINED_NAME, NAME_PATTERN, POOL_NAME
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
-from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.ids import VolumeId
 
 log = structlog.get_logger()

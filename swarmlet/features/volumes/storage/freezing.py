@@ -7,7 +7,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from swarmlet._util.channel import run_with_background
-from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.helper import FROZEN_NAME
 from swarmlet.features.volumes.storage.jobs import STOP_TIMEOUT_S, HelperClient, Job
 

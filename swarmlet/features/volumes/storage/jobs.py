@@ -17,7 +17,7 @@ from typing import Any
 
 from swarmlet._util.child_process import ChildProcess
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.helper import MESSAGE_BYTES_MAX, SOCKET_NAME
 
 CHUNK_BYTES = 256 * 1024

@@ -13,7 +13,7 @@ from pydantic import BaseModel, ValidationError
 
 from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.volumes.storage.errors import PeerFailed, StorageError, TransferFailed
+from swarmlet.features.volumes.errors import PeerFailed, StorageError, TransferFailed
 from swarmlet.features.volumes.storage.jobs import Job
 
 T = TypeVar("T")

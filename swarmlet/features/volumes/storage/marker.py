@@ -15,7 +15,7 @@ from typing import Self
 
 from pydantic import Field
 
-from swarmlet.features.volumes.storage.errors import CopyMismatch, CopyMissing
+from swarmlet.features.volumes.errors import CopyMismatch, CopyMissing
 from swarmlet.model.frozen import FieldOf, FrozenModel
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.volumes import DIVERGED_SNAPSHOT_PREFIX, REPLACED_SNAPSHOT_PREFIX, CopyRole, VolumeRef

@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from swarmlet.features.volumes.errors import StorageError, TransferFailed
 from swarmlet.features.volumes.storage.disk import Disk
-from swarmlet.features.volumes.storage.errors import StorageError, TransferFailed
 from swarmlet.features.volumes.storage.helper import PROGRESS_STEP_BYTES
 from swarmlet.features.volumes.storage.helper.mirror import Cost
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S

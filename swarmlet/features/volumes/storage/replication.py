@@ -20,13 +20,13 @@ from pydantic import Field
 
 from swarmlet._util import strict_paths
 from swarmlet._util.channel import run_all, run_with_background
+from swarmlet.features.volumes.copying import Progress, check_space, ignore_progress, watch_space
+from swarmlet.features.volumes.errors import CopyMissing, StorageError, TransferFailed
 from swarmlet.features.volumes.storage.disk import Disk, new_tree
-from swarmlet.features.volumes.storage.errors import CopyMissing, StorageError, TransferFailed
 from swarmlet.features.volumes.storage.freezing import Freeze
 from swarmlet.features.volumes.storage.link import Link
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
-from swarmlet.features.volumes.storage.rsync import Progress, Status, ignore_progress
-from swarmlet.features.volumes.storage.space import check_space, watch_space
+from swarmlet.features.volumes.storage.rsync import Status
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.volumes import VolumeRef

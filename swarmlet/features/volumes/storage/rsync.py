@@ -12,16 +12,12 @@ from typing import Any
 
 from pydantic import Field
 
-from swarmlet.features.volumes.storage.errors import TransferFailed
+from swarmlet.features.volumes.copying import Progress
+from swarmlet.features.volumes.errors import TransferFailed
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient
 from swarmlet.features.volumes.storage.link import Link
 from swarmlet.model.frozen import FrozenModel
 
-Progress = Callable[[int, int], None]
-"""Receives the bytes transferred so far and the size of the source, which is 0 if it was not measured."""
-# The copy made while tasks run is repeated until a pass is quick, so that little is left for the final one.
-PASSES_MAX = 3
-QUICK_PASS_S = 2.0
 CHANGED_WHILE_READ = (23, 24)
 """rsync's exit statuses for files that changed or vanished. They are normal while tasks run."""
 
@@ -43,10 +39,6 @@ class Digest(FrozenModel):
     """The digest of one side's tree."""
 
     value: str
-
-
-def ignore_progress(_copied_bytes: int, _total_bytes: int) -> None:
-    """Discard a progress report."""
 
 
 async def send_tree(link: Link, helper: HelperClient, tree: str, is_final: bool, progress: Progress) -> None:

@@ -15,16 +15,15 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmlet._util.channel import run_all, run_with_background
+from swarmlet.features.volumes.copying import PASSES_MAX, QUICK_PASS_S, Progress, check_space, watch_space
+from swarmlet.features.volumes.errors import NotEnoughSpace, StorageError, TransferFailed
 from swarmlet.features.volumes.storage.barrier import Barrier, Stage
 from swarmlet.features.volumes.storage.disk import Disk, new_tree
-from swarmlet.features.volumes.storage.errors import NotEnoughSpace, StorageError, TransferFailed
 from swarmlet.features.volumes.storage.freezing import Freeze, Work
 from swarmlet.features.volumes.storage.helper.mirror import Cost
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
 from swarmlet.features.volumes.storage.mirroring import Forecast, Mirrors, MirrorTrees
-from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Progress
-from swarmlet.features.volumes.storage.space import check_space, watch_space
 from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, POINT_SNAPSHOT_PREFIX, SHORT_OF_SPACE_RESERVES, VolumeRef
 
 # Data is first copied in passes while its writers run, and then once more while they are frozen. The freeze may last

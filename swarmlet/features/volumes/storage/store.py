@@ -28,10 +28,11 @@ from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from swarmlet._util.channel import Channel
+from swarmlet.features.volumes.copying import Progress, ignore_progress, watch_space
+from swarmlet.features.volumes.errors import CopyMismatch, CopyMissing, StorageError
 from swarmlet.features.volumes.storage import archive
 from swarmlet.features.volumes.storage.copies import CREATE, Copy, Incoming, SyncSnapshot, find_common_snapshot
 from swarmlet.features.volumes.storage.disk import Disk, new_tree
-from swarmlet.features.volumes.storage.errors import CopyMismatch, CopyMissing, StorageError
 from swarmlet.features.volumes.storage.freezing import Freeze, Freezer, Work, run_unfrozen
 from swarmlet.features.volumes.storage.helper.linux import sync_file_system
 from swarmlet.features.volumes.storage.helper.merge import Step
@@ -40,9 +41,8 @@ from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S, connect, ope
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
 from swarmlet.features.volumes.storage.mirroring import Forecast
 from swarmlet.features.volumes.storage.replication import Replicator
-from swarmlet.features.volumes.storage.rsync import Progress, ignore_progress, receive_tree, send_tree
+from swarmlet.features.volumes.storage.rsync import receive_tree, send_tree
 from swarmlet.features.volumes.storage.snapshots import MakeRoom, SnapshotRequest, Snapshotter
-from swarmlet.features.volumes.storage.space import watch_space
 from swarmlet.model.backups import Manifest
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.volumes import CopyRole, SnapshotInfo, VolumeClass, VolumeRef

@@ -1,1 +1,1 @@
-"""Volumes in the reconcile pass: provisioning, placement groups, and the exclusion of a second writer."""
+"""Volumes in the reconcile pass: provisioning, placement groups, nodes with data, and excluding a second writer."""

@@ -1,7 +1,7 @@
 """The lasting faults, outages and expected waits that the alert simulation combines."""
 
 from swarmlet.features.alerts.core.incidents import CONSEQUENCE_WITHIN_S
-from swarmlet.features.volumes.protection.records import records_of
+from swarmlet.features.backup_records.records import records_of
 from swarmlet.model.alerts import AlertSilence
 from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.ids import StackName

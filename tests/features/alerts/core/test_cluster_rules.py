@@ -1,9 +1,9 @@
 """The alerts about backups and upgrades."""
 
 from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_backups, evaluate_cluster_rules
+from swarmlet.features.backup_records.problems import STATE_OVERDUE_AFTER_S
+from swarmlet.features.backup_records.records import repositories_of
 from swarmlet.features.backups.core.scheduler import RETRIES, RETRY_DELAY_S
-from swarmlet.features.volumes.protection.problems import STATE_OVERDUE_AFTER_S
-from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.releases.upgrades import UpgradeState
 from swarmlet.model.transaction import build_write
 from tests.features.backups.support import HOOK, A, cluster_with, lead, report, start_run

@@ -10,7 +10,7 @@ from swarmlet.features.alerts.core.cluster_rules import AlertContext
 from swarmlet.features.alerts.core.expected_waits import ExpectedWait, ExpectedWaits
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey, CauseGraph, IncidentTracker
 from swarmlet.features.alerts.core.service_rules import ServiceAlertRules
-from swarmlet.features.volumes.protection.problems import find_problems
+from swarmlet.features.backup_records.problems import find_problems
 from swarmlet.model.alerts import AlertRule
 from tests.features.alerts.core import scenarios
 from tests.features.alerts.core.scenarios import EXPECTED_WAITS, FAULTS, simulate

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.features.images.bundles import BundleReader
-from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.model.bundles import BUNDLE_BYTES_MAX, BundleIndex
 from swarmlet.model.database_files import SQLITE_MAGIC
 from swarmlet.model.deployments import DeploymentStatus

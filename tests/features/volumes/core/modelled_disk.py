@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass, field
 
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.copies import Copy, Incoming, SyncSnapshot
-from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.marker import SYNC_SNAPSHOTS_KEPT
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.volumes import CopyRole, SnapshotInfo

@@ -12,9 +12,9 @@ from swarmlet.features.volumes.core.copy_planner import (
     CopyPlanner,
     find_replicated_group,
 )
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.snapshot_sets import BEGIN_TIMEOUT_S
 from swarmlet.features.volumes.storage.copies import SyncSnapshot, find_common_snapshot
-from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.model.exclusive import KILL_S
 from swarmlet.model.ids import NodeId, TaskId, VolumeId
 from swarmlet.model.objects import Task

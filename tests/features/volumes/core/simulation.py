@@ -23,7 +23,6 @@ from itertools import count
 from random import Random
 
 from swarmlet.features.volumes.core import requests
-from swarmlet.features.volumes.core.cluster import has_role, is_missing
 from swarmlet.features.volumes.core.failover import start_failovers
 from swarmlet.features.volumes.core.maintenance import maintain_volumes
 from swarmlet.features.volumes.core.operations import NewOperation, find_set_operations
@@ -53,6 +52,7 @@ from swarmlet.model.volumes import (
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ControllerSettings, ReconcileInput
 from swarmlet.workloads.controllers.services.lease_table import LeaseTable
+from swarmlet.workloads.controllers.volumes.data_nodes import has_role, is_missing
 from tests.features.volumes.core.modelled_disk import Files
 from tests.features.volumes.core.modelled_host import AgentMemory, Host
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet._util.channel import Channel
-from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.jobs import HelperClient
 from swarmlet.features.volumes.storage.link import connect
 from swarmlet.features.volumes.storage.store import VolumeStore

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import eventually
-from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.store import VolumeStore
 
 pytestmark = pytest.mark.root

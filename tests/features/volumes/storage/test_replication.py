@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.features.volumes.storage import space
-from swarmlet.features.volumes.storage.errors import CopyMissing, StorageError
+from swarmlet.features.volumes import copying
+from swarmlet.features.volumes.errors import CopyMissing, StorageError
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import NodeId
@@ -140,7 +140,7 @@ async def test_lxd_12519_a_full_pool_stays_writable_and_keeps_its_replica(
 async def test_a_snapshot_that_takes_the_reserve_is_dropped_so_that_later_ones_fit(
     store: VolumeStore, other: VolumeStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(space, "WATCH_INTERVAL_S", 3600.0)  # btrfs may count the data only at the very end
+    monkeypatch.setattr(copying, "WATCH_INTERVAL_S", 3600.0)  # btrfs may count the data only at the very end
     path = await create(store, REPLICATED, rows=b"monday")
     await replicate(store, other)
     pool = other.directory / "btrfs.pool"

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from swarmlet._util.channel import Channel
-from swarmlet.features.volumes.storage.errors import CopyMissing, StorageError, TransferFailed
+from swarmlet.features.volumes.errors import CopyMissing, StorageError, TransferFailed
 from swarmlet.features.volumes.storage.helper.digest import TIMESTAMP_RESOLUTION_NS
 from swarmlet.features.volumes.storage.link import connect
 from swarmlet.features.volumes.storage.store import VolumeStore

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage import mirroring
-from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.freezing import Freeze, Work, run_unfrozen
 from swarmlet.features.volumes.storage.helper.digest import TIMESTAMP_RESOLUTION_NS
 from swarmlet.features.volumes.storage.helper.linux import TMPFS_MAGIC, read_file_system_type

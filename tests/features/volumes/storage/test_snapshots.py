@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.features.volumes.storage.errors import CopyMissing, NotEnoughSpace, StorageError
+from swarmlet.features.volumes.errors import CopyMissing, NotEnoughSpace, StorageError
 from swarmlet.features.volumes.storage.freezing import Work
 from swarmlet.features.volumes.storage.helper.manifest import compute_manifest
 from swarmlet.features.volumes.storage.link import connect

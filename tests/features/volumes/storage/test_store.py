@@ -13,8 +13,8 @@ from typing import BinaryIO
 import pytest
 
 from swarmlet._util.atomic_file import open_atomic_replacement
+from swarmlet.features.volumes.errors import CopyMismatch, CopyMissing, StorageError
 from swarmlet.features.volumes.storage import disk
-from swarmlet.features.volumes.storage.errors import CopyMismatch, CopyMissing, StorageError
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.volumes import CopyRole

@@ -11,7 +11,6 @@ import hypothesis.strategies as st
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import initialize, invariant, rule
 
-from swarmlet.features.volumes.core.cluster import find_refusals
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId, VolumeId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness, Phase
@@ -22,6 +21,7 @@ from swarmlet.model.volume_claims import placement_group
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.controllers.volumes.data_nodes import find_refusals
 from swarmlet.workloads.controllers.volumes.fencing import check_fencing
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 from tests.tiers import scaled

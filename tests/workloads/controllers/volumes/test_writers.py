@@ -2,7 +2,6 @@
 
 import pytest
 
-from swarmlet.features.volumes.core.cluster import find_refusals
 from swarmlet.model.exclusive import LEADER_WAIT_FACTOR, LEASE_S, NO_LEASES, ExclusiveTaskLeases
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness, Phase
@@ -16,6 +15,7 @@ from swarmlet.model.volumes import OperationKind, OperationStep, VolumeOptions
 from swarmlet.workloads.controllers.jobs.one_off import start_one_off_run
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services.lease_table import LeaseTable
+from swarmlet.workloads.controllers.volumes.data_nodes import find_refusals
 from swarmlet.workloads.controllers.volumes.fencing import FencingStatus, check_fencing
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template

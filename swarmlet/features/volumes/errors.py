@@ -1,4 +1,4 @@
-"""Errors of the volume store."""
+"""The errors of storing and transferring the data of volumes."""
 
 from swarmlet.errors import SwarmletError
 

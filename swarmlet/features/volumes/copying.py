@@ -1,15 +1,25 @@
-"""The free space that copies, restores and backups must leave to the services on the same disk."""
+"""The rules for any tool that copies data: the free space that it leaves to the services, its passes and progress."""
 
 import asyncio
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 from swarmlet._util import strict_paths
-from swarmlet.features.volumes.storage.errors import NotEnoughSpace
+from swarmlet.features.volumes.errors import NotEnoughSpace
 from swarmlet.model.quantities import format_size
 from swarmlet.model.volumes import compute_reserve_bytes
 
+Progress = Callable[[int, int], None]
+"""Receives the bytes transferred so far and the size of the source, which is 0 if it was not measured."""
+# The copy made while tasks run is repeated until a pass is quick, so that little is left for the final one.
+PASSES_MAX = 3
+QUICK_PASS_S = 2.0
 WATCH_INTERVAL_S = 0.05
+
+
+def ignore_progress(_copied_bytes: int, _total_bytes: int) -> None:
+    """Discard a progress report."""
 
 
 def check_space(directory: Path, needed_bytes: int = 0, reserve_count: int = 1) -> None:

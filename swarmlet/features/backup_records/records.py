@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from swarmlet.features.volumes.core.cluster import is_available, may_hold_data
 from swarmlet.model.backups import (
     BACKUP_REPOSITORIES,
     RESTORE_TESTS,
@@ -22,6 +21,7 @@ from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.model.volume_claims import PlacementGroup
 from swarmlet.model.volumes import Volume, VolumeOperation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available, may_hold_data
 
 IDLE = {"run": None, "request": None, "restore_operation": "", "restore_error": "", "is_pruning": False}
 """The field values of a backup record that has no backup, restore or pruning in progress."""

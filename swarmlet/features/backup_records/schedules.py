@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from math import inf
 from typing import NamedTuple
 
-from swarmlet.features.volumes.protection.records import record_of, repositories_of
+from swarmlet.features.backup_records.records import record_of, repositories_of
 from swarmlet.model.backups import (
     AUTOMATIC_SETTING,
     DEFAULT_REPOSITORY,

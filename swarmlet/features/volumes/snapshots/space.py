@@ -1,4 +1,4 @@
-"""The space that automatic snapshots take on a node's disks. `core/retention.py` decides in which order they go."""
+"""The space that automatic snapshots take on a node's disks. `lifetimes.py` decides in which order they go."""
 
 import asyncio
 import time
@@ -12,20 +12,19 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import SnapshotCost
 from swarmlet.features.volumes.confinement.space import CopySpace
-from swarmlet.features.volumes.core.retention import (
+from swarmlet.features.volumes.local_copies import LocalCopies
+from swarmlet.features.volumes.snapshots.lifetimes import (
     SnapshotSet,
-    is_short_of_space,
     list_droppable_sets,
     list_snapshots_in_use,
     may_make_room,
     select_for_new_snapshot,
     select_for_space,
 )
-from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.storage.mirroring import Forecast
 from swarmlet.model.ids import StackName, VolumeId
 from swarmlet.model.quantities import format_name_list
-from swarmlet.model.volumes import CopyRole, VolumeClass, VolumeRef, compute_reserve_bytes
+from swarmlet.model.volumes import CopyRole, VolumeClass, VolumeRef, compute_reserve_bytes, is_short_of_space
 
 ROUND_S = 2.0
 RETRY_S = 15.0

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
+from swarmlet.features.volumes.core.points import list_points
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import StackName, VolumeId
 from swarmlet.model.state import ClusterState
@@ -20,11 +21,11 @@ from swarmlet.model.volumes import (
     CLONE_SNAPSHOT_PREFIX,
     DEPLOY_SNAPSHOT_PREFIX,
     POINT_SNAPSHOT_PREFIX,
-    SHORT_OF_SPACE_RESERVES,
     SnapshotInfo,
     VolumeOptions,
     VolumeRef,
     compute_reserve_bytes,
+    is_short_of_space,
 )
 
 RECENT_POINTS = 15
@@ -49,11 +50,6 @@ class SnapshotSet(Struct, frozen=True):
     created_at: float
     volumes: tuple[VolumeId, ...]
     is_undo: bool
-
-
-def list_points(snapshots: Iterable[SnapshotInfo]) -> list[SnapshotInfo]:
-    """Return the points in time among a volume's snapshots, oldest first."""
-    return _select(snapshots, POINT_SNAPSHOT_PREFIX)
 
 
 def select_expired(
@@ -146,11 +142,6 @@ def list_droppable_sets(state: ClusterState, snapshots: Mapping[VolumeId, Sequen
         is_undo = name in undo_names[stack] and not state.is_copy(stack)
         sets.append(SnapshotSet(stack, name, min(times.values()), tuple(times), is_undo))
     return sorted(sets, key=lambda entry: (not state.is_copy(entry.stack), entry.is_undo, entry.created_at))
-
-
-def is_short_of_space(free_bytes: int, capacity_bytes: int) -> bool:
-    """Return whether old snapshots must go from a disk."""
-    return free_bytes < SHORT_OF_SPACE_RESERVES * compute_reserve_bytes(capacity_bytes)
 
 
 def select_for_space(

@@ -1,23 +1,22 @@
-"""What the removal, replacement or failover of a volume loses. Pure.
+"""What the removal, replacement or failover of a volume loses, and what a drain leaves on a node. Pure.
 
 Replicas go with their volume, and a backup lacks the later writes. So a volume is the only copy of its data unless its
 node has just found it empty. Gossiped sizes may be minutes old, and never decide that.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 
-from swarmlet.features.volumes.core.cluster import is_available, is_data_lost, is_missing, node_name
-from swarmlet.features.volumes.core.retained import is_expendable_copy
-from swarmlet.features.volumes.core.retention import find_undo_names
-from swarmlet.features.volumes.protection.records import record_of, records_of
-from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
+from swarmlet.features.backup_records.records import record_of, records_of
+from swarmlet.features.volumes.snapshots.lifetimes import find_undo_names
+from swarmlet.model.backups import BACKUP_REPOSITORIES, BACKUP_SNAPSHOT_PREFIX, VOLUME_BACKUPS, Backup, VolumeBackups
 from swarmlet.model.databases import DatabaseKind, identify_image
 from swarmlet.model.deployments import DeploymentStatus
-from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.ids import NO_NODE, NodeId, StackName
 from swarmlet.model.losses import Loss, LossKind
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import NodeStatus, Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.quantities import format_name_list, format_size, format_time
 from swarmlet.model.state import ClusterState
@@ -33,6 +32,7 @@ from swarmlet.model.volumes import (
     VolumeOperation,
 )
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available, is_data_lost, is_missing, node_name
 
 TEMPORARY_PREFIXES = (BACKUP_SNAPSHOT_PREFIX, CLONE_SNAPSHOT_PREFIX, EXPORT_SNAPSHOT_PREFIX)
 """The snapshots that exist only while they are being copied. Users cannot choose these names."""
@@ -172,6 +172,50 @@ def list_failover_losses(inputs: ReconcileInput, failover: VolumeOperation) -> I
             text=text,
             is_only_copy=True,
         )
+
+
+def describe_retained_data(state: ClusterState, observed: ObservedState) -> dict[NodeId, list[str]]:
+    """Describe each node's retained data, including backups in progress. A removed node's backups are given up."""
+    descriptions = defaultdict[NodeId, list[str]](list)
+    for _, stored_record in sorted(state.tables[VOLUME_BACKUPS].objects.items()):
+        record = stored_record.value
+        backup_nodes = set(record.run.repository_nodes if record.run and not record.run.is_unasked else ())
+        for backup in record.backups:
+            backup_nodes.update(node for node in backup.nodes if not is_expendable_copy(state, record, backup, node))
+        # Only the nodes that are still members have a role.
+        for node in filter(state.role_of, backup_nodes):
+            descriptions[node].append(f"backups of volume {record.name}")
+
+    names = {stored.value.id: name for name, stored in state.volumes.items()}
+    for node, observed_node in observed.nodes.items():
+        for id_, report in observed_node.volumes.items():
+            has_snapshots = any(not info.name.startswith(BACKUP_SNAPSHOT_PREFIX) for info in report.snapshots)
+            if id_ in names and (has_snapshots or (report.role is CopyRole.STALE and report.has_data)):
+                descriptions[node].append(f"snapshots or former data of volume {names[id_]}")
+    return dict(descriptions)
+
+
+def is_expendable_copy(state: ClusterState, record: VolumeBackups, backup: Backup, node: NodeId) -> bool:
+    """Return whether a node's copy of a backup may go with the node, as it might be deleted for lack of room.
+
+    That holds if nobody has asked for the backup, and it or a newer, sound one stays within reach elsewhere.
+    """
+    repository = state.tables[BACKUP_REPOSITORIES].objects.get(backup.repository)
+    if not (backup.is_unasked and repository and repository.value.is_automatic):
+        return False
+    for other in reversed(record.backups_of(record.owner_of(backup))):
+        is_substitute = other.id == backup.id or (other.created_at >= backup.created_at and not other.doubt)
+        if is_substitute and any(_is_lasting(state, holder) for holder in other.copies if holder != node):
+            return True
+    return False
+
+
+def _is_lasting(state: ClusterState, holder: NodeId) -> bool:
+    """Return whether a copy is on S3 or SFTP, or on a node that is up and not about to leave."""
+    stored = state.nodes.get(holder)
+    if stored is None:
+        return holder == NO_NODE
+    return stored.value.status is NodeStatus.UP and stored.value.drain is None
 
 
 def list_retained_losses(inputs: ReconcileInput, node: NodeId) -> Iterator[Loss]:

@@ -5,8 +5,7 @@ from collections.abc import Callable, Iterator
 from math import inf
 from typing import NamedTuple
 
-from swarmlet.features.volumes.core.cluster import node_name
-from swarmlet.features.volumes.protection.records import (
+from swarmlet.features.backup_records.records import (
     BackupSet,
     find_newest_set,
     list_backups_in,
@@ -16,13 +15,13 @@ from swarmlet.features.volumes.protection.records import (
     records_of,
     repositories_of,
 )
-from swarmlet.features.volumes.protection.redundancy import (
+from swarmlet.features.backup_records.redundancy import (
     Redundancy,
     find_wanted_redundancy,
     is_spread_over_nodes,
     measure_set_redundancy,
 )
-from swarmlet.features.volumes.protection.schedules import (
+from swarmlet.features.backup_records.schedules import (
     INTERIM_INTERVAL_S,
     StackSchedule,
     advise_destination,
@@ -43,6 +42,7 @@ from swarmlet.model.quantities import format_duration, format_name_list, format_
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
+from swarmlet.workloads.controllers.volumes.data_nodes import node_name
 
 OVERDUE_AFTER_S = 2 * 3600.0
 """The time after its scheduled start within which a backup must succeed. It covers the retries."""

@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from swarmlet.features.volumes.core.retention import (
+from swarmlet.features.volumes.snapshots.lifetimes import (
     SnapshotSet,
     find_undo_names,
     list_droppable_sets,

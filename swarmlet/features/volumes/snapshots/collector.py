@@ -15,9 +15,9 @@ from swarmlet._util.waiting import wait_until
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.copy_worker import CopyWorker
-from swarmlet.features.volumes.core.retention import find_undo_names, list_snapshots_in_use, select_expired
 from swarmlet.features.volumes.local_copies import LocalCopies
-from swarmlet.features.volumes.points import PointTaker
+from swarmlet.features.volumes.snapshots.lifetimes import find_undo_names, list_snapshots_in_use, select_expired
+from swarmlet.features.volumes.snapshots.points import PointTaker
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.volumes import (
     CLONE_SNAPSHOT_PREFIX,

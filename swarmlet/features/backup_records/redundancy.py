@@ -7,7 +7,7 @@ node. In a cluster of three or more, it should survive the loss of any node with
 from collections.abc import Collection, Iterable, Set
 from enum import IntEnum
 
-from swarmlet.features.volumes.protection.records import BackupSet, repositories_of
+from swarmlet.features.backup_records.records import BackupSet, repositories_of
 from swarmlet.model.backups import NODES_URL
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState

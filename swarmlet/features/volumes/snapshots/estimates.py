@@ -8,10 +8,10 @@ from swarmlet._util.channel import run_all
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import VolumeCalls
-from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.health import find_used_bytes
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
+from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 
 @dataclass(frozen=True)

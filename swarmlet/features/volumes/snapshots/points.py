@@ -21,13 +21,12 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import TAKE_POINT, SetRequest
-from swarmlet.features.volumes.core.points import PointPlan, can_take_point, plan_points
-from swarmlet.features.volumes.core.retention import list_points
+from swarmlet.features.volumes.core.points import PointPlan, can_take_point, list_points, plan_points
+from swarmlet.features.volumes.errors import TransferFailed
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
 from swarmlet.features.volumes.storage.barrier import Barrier
 from swarmlet.features.volumes.storage.copies import Copy
-from swarmlet.features.volumes.storage.errors import TransferFailed
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.quantities import format_name_list
