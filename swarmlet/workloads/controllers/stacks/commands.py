@@ -6,7 +6,7 @@ claims ports, it is also guarded against other stacks claiming any meanwhile.
 """
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from swarmlet.model.deployments import DEPLOYMENT_INPUTS, DEPLOYMENTS, Deploymen
 from swarmlet.model.frozen import decode
 from swarmlet.model.git import GIT_KEYS, GIT_SOURCES
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName, service_id, stack_of
-from swarmlet.model.objects import ASLEEP, SERVICES, STACKS, Service
+from swarmlet.model.objects import ASLEEP, SERVICES, STACKS, Service, Stack
 from swarmlet.model.releases.features import downgrade_to_level
 from swarmlet.model.revision_links import link_service_revisions
 from swarmlet.model.service.job import JOBS
@@ -30,6 +30,7 @@ from swarmlet.model.transaction import (
     RevisionPrecondition,
     Transaction,
     Versioned,
+    build_write,
     merge_all,
     put,
 )
@@ -84,6 +85,33 @@ ANONYMOUS_RELEASE = Release()
 OVERLAP_HOLD = "waits until the old tasks have stopped, since they would fail on the new data"
 
 
+class AwaitedServices(Struct, frozen=True):
+    """The services on which the outcome of a new deployment depends. `Deployment` describes the first three fields."""
+
+    changed: Mapping[str, RevisionHash]
+    inherited: tuple[str, ...]
+    adjusted: tuple[str, ...]
+    starts_task: bool
+    """Whether one of them starts the first task of its revision."""
+
+
+class StackChange(Struct, frozen=True):
+    """An admitted deploy, before it is decided how its deployment begins."""
+
+    stack: StackName
+    release: Release
+    services: Mapping[ServiceId, Service]
+    """All services that the stack is to have. They still have their earlier holds."""
+    awaited: AwaitedServices | None
+    """None if the deploy activates no deployment."""
+    snapshot_volumes: Sequence[Volume]
+    """The volumes to snapshot first, if the release asks for that."""
+    guards: Transaction
+    """The preconditions and claims of its admission."""
+    other_writes: Transaction
+    """Changed files that yield the same services, and new attempts for stopped services and failed runs."""
+
+
 def build_deploy(
     state: ClusterState,
     spec: StackSpec,
@@ -93,7 +121,30 @@ def build_deploy(
     starts: bool = True,
     release: Release = ANONYMOUS_RELEASE,
 ) -> Transaction:
-    """Return the transaction that deploys a stack. Raises `AdmissionError`.
+    """Return the transaction that deploys a stack at once. Raises `AdmissionError`.
+
+    A user's deploy takes the same steps, with measurements and the gate between them (`features.deployments.plan`).
+    """
+    change = select_change(state, spec, now, context, salt, starts, release)
+    activated = None
+    if change.awaited is not None:
+        if not release.is_plan:
+            deployments.check_volumes_are_idle(state, change.stack)
+        record = release.deployment or lifecycle.create_deployment(state, change.stack, release.author, now)
+        activated = describe_deployment(state, change, record, now, change.snapshot_volumes, release.conversions)
+    return build_change(state, change, activated, now)
+
+
+def select_change(
+    state: ClusterState,
+    spec: StackSpec,
+    now: float,
+    context: AdmissionContext = EMPTY_ADMISSION_CONTEXT,
+    salt: str = "",
+    starts: bool = True,
+    release: Release = ANONYMOUS_RELEASE,
+) -> StackChange:
+    """Run admission control, and return what a deploy changes. Raises `AdmissionError`.
 
     `salt` is a random value that goes into the hashes of new service revisions. If `starts` is false, new services are
     created stopped, and stopped services are not started.
@@ -111,18 +162,13 @@ def build_deploy(
     current = state.current_deployment(stack)
     is_current_stuck = current is not None and not current.value.has_started and not current.value.status.blocks_volumes
     stored_specs = {id_: stored.value.spec for id_, stored in old_services.items()}
+    awaited = None
+    steps = []
     if current is None or is_current_stuck or release.unhealthy or specs != stored_specs:
-        if not release.is_plan:
-            deployments.check_volumes_are_idle(state, stack)
-        deployment = _describe_deployment(state, stack, new_services, now, release)
-        new_services = {id_: _with_hold(service, deployment, release) for id_, service in new_services.items()}
-        record_write = lifecycle.build_activation(state, deployment, now)
+        awaited = _select_awaited_services(state, stack, new_services, release.unhealthy)
     elif release.source and (release.source, release.is_edit) != (current.value.source, current.value.is_edit):
         # The Compose files have changed but yield the same services, so only update the stored copy of the files.
-        record_write = current.build_update(source=release.source, is_edit=release.is_edit)
-    else:
-        record_write = Transaction((), ())
-    steps = [guards, build_service_writes(state, stack, new_services), record_write]
+        steps.append(current.build_update(source=release.source, is_edit=release.is_edit))
 
     # Even an unchanged deploy starts stopped services, and gives failed init services and jobs another attempt.
     for id_ in new_services:
@@ -131,9 +177,57 @@ def build_deploy(
     steps += dependencies.rerun_failed_init_services(state, new_services.values(), now)
     steps += jobs.rerun_failed_jobs(state, new_services.values())
 
+    # A rollout that is already running has had its snapshot.
+    volumes: list[Volume] = []
+    if release.takes_snapshot and awaited and awaited.starts_task and state.volumes_of_stack(stack):
+        after = state.after(build_service_writes(state, stack, new_services))
+        volumes = select_snapshot_volumes(state, after, stack)
+    return StackChange(stack, release, new_services, awaited, volumes, guards, merge_all(steps))
+
+
+def build_preview(state: ClusterState, change: StackChange, now: float) -> Transaction:
+    """Return writes that show the stack with a change's services, for `ClusterState.after`. Never commit them.
+
+    They activate no deployment. They are empty exactly if the result of `build_change` is.
+    """
+    steps = [change.guards, build_service_writes(state, change.stack, change.services), change.other_writes]
+    if change.awaited is not None:
+        stored = state.stacks.get(change.stack)
+        names = tuple(sorted(service.spec.name for service in change.services.values()))
+        number = stored.value.deployment if stored else 0
+        steps.append(build_write(Stack(name=change.stack, services=names, deployed_at=now, deployment=number), stored))
+    return merge_all(steps)
+
+
+def build_change(state: ClusterState, change: StackChange, activated: Deployment | None, now: float) -> Transaction:
+    """Return the transaction that makes a change. `activated` comes from `describe_deployment`, if it activates one."""
+    stack = change.stack
+    old_services = services_of_stack(state, stack)
+    new_services = hold_services(change, activated)
+    steps = [change.guards, build_service_writes(state, stack, new_services)]
+    if activated is not None:
+        steps.append(lifecycle.build_activation(state, activated, now))
+    steps.append(change.other_writes)
+
     changed_count = len(_list_changed_services(old_services, new_services))
     removed_count = len(old_services.keys() - new_services.keys())
     return merge_all(steps, f"deploy {stack}: {changed_count} services changed, {removed_count} removed")
+
+
+def hold_services(change: StackChange, activated: Deployment | None) -> Mapping[ServiceId, Service]:
+    """Return a change's services as they are stored: on hold, if they must wait for a stage of its deployment."""
+    if activated is None:
+        return change.services
+    return {id_: _with_hold(service, activated, change.release) for id_, service in change.services.items()}
+
+
+def list_written_services(
+    state: ClusterState, stack: StackName, new_services: Mapping[ServiceId, Service]
+) -> list[ServiceId]:
+    """Return the services that `build_service_writes` stores, followed by those that it deletes."""
+    old_services = services_of_stack(state, stack)
+    changed_ids = [service.id for service in _list_changed_services(old_services, new_services)]
+    return [*changed_ids, *(id_ for id_ in old_services if id_ not in new_services)]
 
 
 def _with_hold(service: Service, deployment: Deployment, release: Release) -> Service:
@@ -252,10 +346,9 @@ def build_hold_release(state: ClusterState, stack: StackName, now: float) -> Tra
     return merge_all(releases + deadline_restarts)
 
 
-def _describe_deployment(
-    state: ClusterState, stack: StackName, new_services: Mapping[ServiceId, Service], now: float, release: Release
-) -> Deployment:
-    """Return the deployment to activate, with its changed services and the snapshots to take first."""
+def _select_awaited_services(
+    state: ClusterState, stack: StackName, new_services: Mapping[ServiceId, Service], unhealthy: Collection[str]
+) -> AwaitedServices:
     current = state.current_deployment(stack)
     unfinished_names: Collection[str] = ()
     if current and current.value.status is not DeploymentStatus.HEALTHY:
@@ -277,7 +370,7 @@ def _describe_deployment(
     # The outcome also depends on the "adjusted" services, which change without new tasks, as by being scaled. If no
     # service changes at all, the deploy is a retry, and the unhealthy services take their place.
     differing_services = _list_changed_services(services_of_stack(state, stack), new_services)
-    differing_names = {service.spec.name for service in differing_services} or set(release.unhealthy)
+    differing_names = {service.spec.name for service in differing_services} or set(unhealthy)
     if current and current.value.status.is_rolling_out:
         # The deployment that is being replaced has no outcome yet, so this one also waits for its adjusted services.
         remaining_names = {service.spec.name for service in new_services.values()}
@@ -287,36 +380,49 @@ def _describe_deployment(
         if changed.keys() == set(inherited):
             inherited = [name for name in inherited if name in current.value.inherited]
     adjusted = tuple(sorted(differing_names - changed.keys()))
-
-    # Choose the volumes to snapshot first. A rollout that is already running has had its snapshot, and is not held.
     starts_task = any(_is_about_to_start(service, changed, inherited) for service in new_services.values())
-    volumes: list[Volume] = []
-    if release.takes_snapshot and starts_task and state.volumes_of_stack(stack):
-        after = state.after(build_service_writes(state, stack, new_services))
-        volumes = select_snapshot_volumes(state, after, stack)
+    return AwaitedServices(changed, tuple(inherited), adjusted, starts_task)
+
+
+def describe_deployment(
+    state: ClusterState,
+    change: StackChange,
+    deployment: Deployment,
+    now: float,
+    volumes: Sequence[Volume],
+    conversions: tuple[DatabaseConversion, ...],
+) -> Deployment:
+    """Return a deployment as a change activates it, in its first stage.
+
+    Args:
+        volumes: The volumes to snapshot first.
+        conversions: See `Deployment.conversions`.
+    """
+    awaited = change.awaited
+    release = change.release
+    assert awaited is not None, "the change activates a deployment"
 
     # Deployment numbers restart when a stack is removed and redeployed, but its volumes keep their snapshots. The
     # store's revision counter keeps the snapshot name unique.
-    deployment = release.deployment or lifecycle.create_deployment(state, stack, release.author, now)
     snapshot_name = f"{DEPLOY_SNAPSHOT_PREFIX}{deployment.number}-{state.revision}"
     if volumes:
         status = DeploymentStatus.SNAPSHOTTING
-    elif release.conversions or (deployment.avoids_overlap and starts_task):
+    elif conversions or (deployment.avoids_overlap and awaited.starts_task):
         status = DeploymentStatus.STOPPING
     else:
         status = DeploymentStatus.ROLLING_OUT
     return deployment.with_status(
         status,
         now,
-        services=deployments.index_specs_by_name(new_services.values()),
+        services=deployments.index_specs_by_name(change.services.values()),
         source=release.source,
         is_edit=release.is_edit,
         applied_at=now if status is DeploymentStatus.ROLLING_OUT else 0.0,
-        changed=changed,
-        inherited=tuple(inherited),
-        adjusted=adjusted,
+        changed=dict(awaited.changed),
+        inherited=awaited.inherited,
+        adjusted=awaited.adjusted,
         database_servers=release.database_servers,
-        conversions=release.conversions,
+        conversions=conversions,
         snapshots={volume.name: SnapshotRef(volume=volume.id, name=snapshot_name) for volume in volumes},
     )
 
