@@ -16,8 +16,12 @@ from typing import Annotated
 from msgspec import Struct
 from pydantic import Field
 
+from swarmlet.model.clone_purposes import (
+    ClonePurpose,
+    find_governing_stack,
+    find_reserved_purpose,
+)
 from swarmlet.model.frozen import FrozenModel, StoredModel
-from swarmlet.model.ids import find_governing_stack, is_test_copy
 from swarmlet.model.texts import PublicKeyMaterial, PublicName
 
 CREDENTIALS = "credentials/"
@@ -82,7 +86,7 @@ class AccessGrant(FrozenModel):
         is_cluster_wide = not self.stacks
         # The temporary stack in which a backup is tested needs a cluster-wide grant. Its name could match a pattern
         # that the original stack's name does not, and so expose that stack's data.
-        if stack is None or is_test_copy(stack):
+        if stack is None or find_reserved_purpose(stack) is ClonePurpose.BACKUP_TEST:
             return is_cluster_wide
         return is_cluster_wide or any(fnmatchcase(find_governing_stack(stack), pattern) for pattern in self.stacks)
 

@@ -8,8 +8,8 @@ from enum import StrEnum
 from hashlib import sha256
 
 from swarmlet.errors import escape_unprintable
+from swarmlet.model.clone_purposes import TEMPORARY_PURPOSES, find_reserved_purpose
 from swarmlet.model.frozen import StoredModel
-from swarmlet.model.ids import is_rehearsal, is_test_copy
 from swarmlet.model.texts import EncryptedText, PublicName
 from swarmlet.model.transaction import Transaction, put
 
@@ -47,11 +47,6 @@ class Activity(StoredModel, key=ACTIVITY + "{id}"):
     """The names of the alert receivers to which this entry has been delivered."""
 
 
-def is_temporary_copy(stack: str) -> bool:
-    """Return whether a stack is a temporary copy for testing a release or a backup. The feed ignores such stacks."""
-    return is_rehearsal(stack) or is_test_copy(stack)
-
-
 def create_activity(event: str, at: float, stack: str, text: str, kind: ActivityKind, is_failure: bool) -> Activity:
     """Create an entry with one line of bounded text. `event` identifies it among the entries of its stack and kind."""
     line = escape_unprintable(text).encode()
@@ -67,4 +62,5 @@ def build_activity(
 ) -> Transaction:
     """Build a transaction without preconditions that adds an entry to the feed. The stack need not exist."""
     entry = create_activity(f"{now} {text}", now, stack, text, kind, is_failure)
-    return Transaction((), () if is_temporary_copy(stack) else (put(entry.key, entry),), reason="record an event")
+    is_omitted = find_reserved_purpose(stack) in TEMPORARY_PURPOSES  # only the results of such clones are events
+    return Transaction((), () if is_omitted else (put(entry.key, entry),), reason="record an event")

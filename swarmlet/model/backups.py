@@ -353,23 +353,25 @@ class RestoreTestStep(StrEnum):
 
     PENDING = "pending"
     RESTORING = "restoring"
+    """The test has begun. The record of its clone tells how far it is."""
     STARTING = "starting"
+    """Written only by leaders of version 4 or earlier. It now means the same as `RESTORING`."""
     ENDED = "ended"
-    """The result is recorded, and the copy is being removed."""
+    """The result is recorded, and the clone is being removed."""
 
 
 class RestoreTestRun(StoredModel, key=RESTORE_TESTS + "{name}"):
-    """A test restore in progress. It owns an isolated copy of a stack, and outlives it."""
+    """A test restore that is queued or in progress. It runs in a clone (`model.clones`), and outlives it."""
 
     name: StackName
-    """The name of the copy."""
+    """The name of the clone."""
     stack: StackName
     set_id: PublicName
     mode: RestoreTestMode
     step: RestoreTestStep = RestoreTestStep.PENDING
     step_since: float
     services: tuple[ServiceId, ...] = ()
-    """The services of the copy that must become healthy."""
+    """The services of the clone that must become healthy."""
 
 
 class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):

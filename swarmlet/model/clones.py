@@ -2,6 +2,7 @@
 
 A clone is an ordinary stack with a `Clone` record of the same name. The record keeps the stack isolated across deploys
 and rollbacks, and remains after the stack is removed until its volumes are deleted.
+Previews, rehearsals and backup tests are all clones (`clone_purposes`).
 
 After the parent is removed, an unrelated stack can take its name. So a clone has its own copy of everything that it got
 from its parent, and code must look the parent up with `ClusterState.find_parent`, never by name.
@@ -11,6 +12,7 @@ from enum import StrEnum
 
 from pydantic import Field
 
+from swarmlet.model.clone_purposes import ClonePurpose, find_reserved_purpose
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import StackName
 from swarmlet.model.policy import SecurityPolicy
@@ -149,6 +151,11 @@ class Clone(StoredModel, key=CLONES + "{name}"):
     error: EncryptedText = ""
     exceeded_limit: EncryptedText = ""
     """The first disk or memory limit that it has reached, with the remedy."""
+
+    @property
+    def purpose(self) -> ClonePurpose:
+        """What the clone is for."""
+        return find_reserved_purpose(self.name) or ClonePurpose.PREVIEW
 
     @property
     def is_unsanitized(self) -> bool:

@@ -116,36 +116,3 @@ def is_peer_address(address: Address) -> bool:
     Port 65535 is invalid, because the data plane listens on the next higher port.
     """
     return is_ip_address(address.host) and 0 < address.port < 65_535
-
-
-TEST_COPY_PREFIX = "restore-test--"
-TEST_COPY_STEM_MAX = 40
-"""How much of the original stack's name appears in the name of its test copy, `restore-test--STACK-DIGEST`."""
-
-
-def is_test_copy(stack: str) -> bool:
-    """Return whether a stack is the temporary copy in which a backup is restored as a test."""
-    return stack.startswith(TEST_COPY_PREFIX)
-
-
-def identify_original(stack: str) -> str:
-    """Return the part of the name that a stack has in common with the copies in which its backups are tested.
-
-    Given such a copy, it returns the same value as for the original stack.
-    """
-    # A copy is named `restore-test--STACK-DIGEST`, with STACK cut to `TEST_COPY_STEM_MAX` characters.
-    name = stack.removeprefix(TEST_COPY_PREFIX).rpartition("-")[0] if is_test_copy(stack) else stack
-    return name[:TEST_COPY_STEM_MAX]
-
-
-REHEARSAL_PREFIX = "rehearsal--"
-
-
-def is_rehearsal(stack: str) -> bool:
-    """Return whether a stack is a temporary clone on which a release is tried, named `rehearsal--PARENT-TOKEN`."""
-    return stack.startswith(REHEARSAL_PREFIX)
-
-
-def find_governing_stack(stack: str) -> str:
-    """Return the stack whose permissions and policy apply to a stack. A rehearsal has those of its parent."""
-    return stack.removeprefix(REHEARSAL_PREFIX).rpartition("-")[0] if is_rehearsal(stack) else stack

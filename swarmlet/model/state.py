@@ -13,10 +13,11 @@ from msgspec import Struct
 
 from swarmlet.model import objects
 from swarmlet.model.activity import ACTIVITY, RESTORE_ENTRY
+from swarmlet.model.clone_purposes import TEMPORARY_PURPOSES, ClonePurpose, find_reserved_purpose
 from swarmlet.model.clones import CLONES, Clone
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus, find_undone
 from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole
-from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId, is_test_copy, service_id
+from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId, service_id
 from swarmlet.model.images import IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS, ImageBlob, ImageManifest, ImageTag
 from swarmlet.model.kinds import KINDS, ObjectKind
 from swarmlet.model.machines import MACHINES, NODE_POOLS, SERVER_TAGS, Machine, NodePool
@@ -329,9 +330,22 @@ class ClusterState:
         """Return the volumes that belong to a stack, which may have been removed."""
         return [volume.value for volume in self.tables[VOLUMES].by["stack"].get(stack, {}).values()]
 
+    def purpose_of(self, stack: str) -> ClonePurpose | None:
+        """Return what a stack is a clone for, or None for a production stack.
+
+        The answer also holds for the volumes of a clone that is being removed.
+        """
+        if reserved_purpose := find_reserved_purpose(stack):
+            return reserved_purpose
+        return ClonePurpose.PREVIEW if stack in self.clones else None
+
     def is_copy(self, stack: str) -> bool:
-        """Return whether a stack is a clone or a test restore, rather than a production stack."""
-        return stack in self.clones or is_test_copy(stack)
+        """Return whether a stack is a clone of any purpose, rather than a production stack."""
+        return self.purpose_of(stack) is not None
+
+    def is_temporary_clone(self, stack: str) -> bool:
+        """Return whether a stack is the clone of a rehearsal or a backup test, which the cluster will remove."""
+        return self.purpose_of(stack) in TEMPORARY_PURPOSES
 
     def find_parent(self, clone: Clone) -> StackName | None:
         """Return the stack that a clone was made from, or None if that stack has been removed.

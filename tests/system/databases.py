@@ -16,7 +16,6 @@ from lab.distribution import CantBeHad
 from lab.hosts import NamespaceHost
 from lab.ledger import DATA, Ledger
 from lab.volumes import SHORT_LEASE, Volume, boot
-from swarmlet.model.ids import is_test_copy
 
 WITHIN_S = 120.0
 IDLE = {"image": image.NAME, "pull_policy": "never", "command": ["sleep", "3600"], "stop_grace_period": "0s"}
@@ -120,7 +119,7 @@ def a_stack(cluster: Cluster, directory: Path) -> Iterator[Stack]:
         if node["cordoned"]:
             first.cli("machine", "uncordon", node["name"])
     for stack in first.get("/v1/stacks")["items"]:
-        if not is_test_copy(stack["name"]):  # it is removed when its test has ended
+        if stack["purpose"] != "backup-test":  # it is removed when its test has ended
             first.cli("rm", stack["name"], "--yes", "--force")
 
     def is_empty() -> bool:

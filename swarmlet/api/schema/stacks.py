@@ -8,6 +8,7 @@ from swarmlet.api.schema import ApiModel, EncryptedSecretValue, LossReport, Requ
 from swarmlet.api.schema.services import FieldChangeView, PortView, ServiceState, ServiceView
 from swarmlet.api.schema.volume_plans import VolumePlanView
 from swarmlet.model.bundles import Bundle, PathKind
+from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX, DeploymentStatus, Origin, RiskKind
 from swarmlet.model.images import Digest
 from swarmlet.model.repositories import RepositoryPlace
@@ -39,6 +40,8 @@ class StackView(ApiModel):
     """Set while a deployment is held or has failed, and no later one has succeeded."""
     parent: str = ""
     """For a clone, the stack that it was cloned from."""
+    purpose: ClonePurpose | None = None
+    """What it is a clone for. Null for a production stack."""
     state: ServiceState
     services: list[ServiceView]
     deliveries: list[DeliveryView] = Field(default_factory=list)

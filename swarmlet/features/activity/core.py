@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
-from swarmlet.model.activity import ACTIVITY, RESTORE_ENTRY, Activity, ActivityKind, create_activity, is_temporary_copy
+from swarmlet.model.activity import ACTIVITY, RESTORE_ENTRY, Activity, ActivityKind, create_activity
 from swarmlet.model.alerts import INCIDENTS
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
@@ -59,7 +59,8 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
     for entry in chain(*(derive(state) for derive in sources), _derive_crashes(state, observed, now)):
         entries.setdefault(entry.id, entry)
 
-    retained = _select_retained(entries.values(), now)
+    lasting_entries = [entry for entry in entries.values() if not state.is_temporary_clone(entry.stack)]
+    retained = _select_retained(lasting_entries, now)
     retained_ids = {entry.id for entry in retained} | {RESTORE_ENTRY}
     changes = [stored[id_].build_delete() for id_ in sorted(stored.keys() - retained_ids)]
     oldest_first = reversed(retained)
@@ -71,7 +72,7 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
 
 def _select_retained(entries: Iterable[Activity], now: float) -> list[Activity]:
     """Return the entries that fit within the limits, newest first."""
-    unexpired = (entry for entry in entries if not is_temporary_copy(entry.stack) and now - entry.at < RETENTION_S)
+    unexpired = (entry for entry in entries if now - entry.at < RETENTION_S)
     recent = sorted(unexpired, key=lambda entry: (-entry.at, entry.id))
     # Interleaving moves the old entries of the busiest kinds and stacks to the end, where the limit cuts them off.
     by_kind = _interleave(recent, lambda entry: (entry.stack, entry.kind), ENTRIES_PER_KIND_MAX)

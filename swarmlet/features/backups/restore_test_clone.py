@@ -5,11 +5,12 @@ from swarmlet.features.backup_records.records import find_set
 from swarmlet.features.backups.core.methods import BackupFailed, find_writers
 from swarmlet.features.backups.core.requests import build_backup_sources
 from swarmlet.features.backups.core.restore_tests import list_completed_services
-from swarmlet.features.clones.stack_copies import CopyRequest, SourceCluster, StackCopier
+from swarmlet.features.clones.stack_copies import CopyRequest, SourceCluster, StackCopier, build_record
 from swarmlet.model.backups import RestoreTestMode, RestoreTestRun, RestoreTestStep
+from swarmlet.model.clones import Clone
 from swarmlet.model.ids import service_id
 from swarmlet.model.secrets import StateKey
-from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -20,7 +21,7 @@ from swarmlet.workloads.stack_isolation import select_services
 def build_test_clone(
     inputs: ReconcileInput, vault: Vault, key: StateKey, stored: Versioned[RestoreTestRun]
 ) -> Transaction:
-    """Deploy a copy of the stack's current services on the backups under test. Raises `SwarmletError`."""
+    """Deploy a clone of the stack's current services on the backups under test. Raises `SwarmletError`."""
     state = inputs.state
     test = stored.value
     tested_backups = find_set(state, test.stack, test.set_id)
@@ -65,7 +66,16 @@ def build_test_clone(
     )
     copier = StackCopier(inputs, vault, key, AdmissionContext(is_copy=True))
     deploy_and_restore = copier.build_copy(SourceCluster(state, vault), request, required=tested_backups)
-    started_service_ids = tuple(service_id(test.name, service.spec.name) for service in services_to_start)
-    return deploy_and_restore.merge(
-        stored.build_update(step=RestoreTestStep.RESTORING, step_since=inputs.now, services=started_service_ids)
+    clone = Clone(
+        name=test.name,
+        parent=test.stack,
+        parent_created=state.stacks[test.stack].created if test.stack in state.stacks else 0,
+        author="",
+        created_at=inputs.now,
+        data_at=min(backup.created_at for backup in tested_backups.values()),
+        has_routes=False,
+        step_since=inputs.now,
     )
+    started_service_ids = tuple(service_id(test.name, service.spec.name) for service in services_to_start)
+    start = stored.build_update(step=RestoreTestStep.RESTORING, step_since=inputs.now, services=started_service_ids)
+    return merge_all([deploy_and_restore, build_record(clone, deploy_and_restore), start], deploy_and_restore.reason)

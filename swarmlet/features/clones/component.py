@@ -11,6 +11,7 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import INTERRUPTED, LeaderDuty, StepResult, Term
 from swarmlet.cluster.pki.vault import NoDataKey
 from swarmlet.errors import SwarmletError
+from swarmlet.features.backup_records.records import tests_of
 from swarmlet.features.clones.following import CloneUpdate, plan_closure, plan_updates
 from swarmlet.features.clones.lifecycle import advance_clones
 from swarmlet.model.clones import Clone
@@ -40,7 +41,7 @@ class ClonesComponent(AgentComponent):
             name="clones",
             purpose="manage clones",
             begin=lambda term: partial(self._step, term),
-            has_work=lambda state: state.clones and not state.unreadable,
+            has_work=lambda state: (state.clones or tests_of(state)) and not state.unreadable,
             pause_s=PAUSE_S,
             interval_s=INTERVAL_S,
         )

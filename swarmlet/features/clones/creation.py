@@ -7,18 +7,18 @@ from msgspec.structs import replace
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.requests import EarlierData, plan_clone
-from swarmlet.features.clones.stack_copies import SourceCluster, StackCopier
+from swarmlet.features.clones.stack_copies import SourceCluster, StackCopier, build_record
 from swarmlet.features.stacks.overrides import build_overrides
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.access import Principal
+from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.clones import Sanitizer
-from swarmlet.model.ids import StackName, is_rehearsal, service_id
+from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.objects import STACKS
 from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import RevisionPrecondition, Transaction, build_write
-from swarmlet.model.volumes import VOLUME_OPERATIONS
+from swarmlet.model.transaction import RevisionPrecondition, Transaction
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.encryption.clones import decrypt_restrictions, reencrypt_restrictions
 from swarmlet.workloads.encryption.variables import build_variables_copy
@@ -61,24 +61,17 @@ class CloneBuilder:
         # A saved cluster state could not decrypt this cluster's texts.
         planned = planned._replace(clone=decrypt_restrictions(state, self._vault, clone), overrides=overrides or {})
 
-        # Copy the stack, with the machinery that also restores a backup under another name.
         copier = StackCopier(inputs, self._vault, self._key, replace(self._context, preview_of=preview_of))
         saved_source = earlier.source if earlier else None
         copy = copier.build_copy(saved_source or SourceCluster(state, self._vault), planned)
         # A rehearsal is a temporary clone on which a release is tried. It needs no variables of its own, because its
         # deploys are made for the parent, with the parent's variables.
-        if not is_rehearsal(clone.name):
+        if clone.purpose is not ClonePurpose.REHEARSAL:
             copy = copy.merge(build_variables_copy(state, self._vault, self._parent, clone.name))
 
-        # The clone's record names the volume operations that fill it, so that the leader can wait for them.
-        operation_ids = []
-        for write in copy.operations:
-            if write.key.startswith(VOLUME_OPERATIONS):
-                operation_ids.append(write.key.removeprefix(VOLUME_OPERATIONS))
         sanitizer = self._build_sanitizer(state, planned.name)
-        record = clone.model_copy(update={"operations": tuple(operation_ids), "sanitizer": sanitizer})
-
-        transaction = check_tenant_isolation(state, self._principal, copy).merge(build_write(record, None))
+        record = build_record(clone.model_copy(update={"sanitizer": sanitizer}), copy)
+        transaction = check_tenant_isolation(state, self._principal, copy).merge(record)
         parent_key = STACKS + self._parent
         transaction = transaction.with_preconditions(RevisionPrecondition(parent_key, state.revision_of(parent_key)))
         return replace(transaction, reason=f"clone {self._parent} as {self._request.name}")

@@ -6,6 +6,7 @@ from swarmlet.api.endpoint import DryRun, Endpoint, filtered_listing, in_stack
 from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.features.stacks.schema.one_off import Argument
 from swarmlet.model.access import Permission
+from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.clones import CloneAllowance
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.warnings import WarningText
@@ -38,6 +39,7 @@ class CloneView(ApiModel):
 
     name: str
     parent: str
+    purpose: ClonePurpose = ClonePurpose.PREVIEW
     author: str
     step: str
     """`copying`, `sanitizing`, `created`, `failed` or `removing`. The stack's state tells whether it is healthy."""

@@ -19,5 +19,5 @@ def _load() -> "AgentParts":
 CLONES = Feature(
     _load,
     commands={"preview": "swarmlet.features.clones.commands.clone"},
-    public=("commands.clone", "creation", "endpoints", "limits", "requests", "stack_copies"),
+    public=("commands.clone", "creation", "endpoints", "lifecycle", "limits", "requests", "stack_copies"),
 )

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.clones import Clone, Restrictions
 from swarmlet.model.encrypted_fields import convert_sensitive_texts, decrypt_texts
-from swarmlet.model.ids import StackName, is_rehearsal, service_id
+from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.revision_links import link_service_revisions
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.service.ingress import HttpRoute
@@ -54,9 +54,8 @@ def plan_updates(inputs: ReconcileInput, vault: Vault, key: StateKey | None) -> 
     updates = []
     for name, stored in inputs.state.clones.items():
         is_deployed = name in inputs.state.stacks
-        # A rehearsal (a temporary clone on which a release is tried) is skipped because no client can reach it, and a
-        # change would falsify its result.
-        if not is_deployed or is_rehearsal(name):
+        # No client can reach the clone of a rehearsal or a backup test, and a change would falsify its result.
+        if not is_deployed or inputs.state.is_temporary_clone(name):
             continue
         try:
             updates.append(_plan_update(inputs, vault, key, stored))

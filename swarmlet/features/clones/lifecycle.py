@@ -1,23 +1,27 @@
-"""The leader's decisions about clones: when one is complete, when it expires, and the deletion of its volumes.
+"""The leader's decisions about clones of every purpose: when one is complete, when it goes, and its removal.
 
 Only the stack and the volumes that belong to the clone's name are ever removed.
 """
 
 from collections.abc import Iterator
 
+from swarmlet.features.backup_records.records import tests_of
 from swarmlet.features.clones.limits import find_exceeded_limit
 from swarmlet.features.volumes.core.confinement import find_reported_limits, list_copies_on
 from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.progress import Decisions
 from swarmlet.features.volumes.core.requests import build_volume_removals
 from swarmlet.model.activity import ActivityKind, build_activity
+from swarmlet.model.backups import RestoreTestStep
+from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.clones import Clone, CloneStep, Sanitizer
-from swarmlet.model.ids import is_rehearsal, service_id
+from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.images import IMAGE_TAGS, ImageTag, owning_stack
 from swarmlet.model.observed import LimitKind
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.service.job import RunState
+from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volumes import OperationStep
 from swarmlet.workloads.admission import AdmissionError
@@ -31,6 +35,8 @@ FAILED_KEPT_S = 900.0
 """Time to read the logs of a clone that has failed."""
 START_TIMEOUT_S = 600.0
 SANITIZER_TIMEOUT_S = 6 * 3600.0
+TEST_COPY_TIMEOUT_S = 24 * 3600.0
+"""How long the data of a backup test may take. Other clones expire, or have a user who waits for them."""
 
 
 def advance_clones(inputs: ReconcileInput) -> Decisions:
@@ -39,7 +45,18 @@ def advance_clones(inputs: ReconcileInput) -> Decisions:
     for name, stored in inputs.state.clones.items():
         with decisions.isolate(f"clone {name}"):
             decisions.transactions += _advance(inputs, stored)
+    # A test restore that a leader of version 4 or earlier has begun has a stack and volumes, but no `Clone` record.
+    for stored_test in tests_of(inputs.state).values():
+        name = stored_test.value.name
+        if name not in inputs.state.clones and _has_test_ended(inputs.state, name):
+            with decisions.isolate(f"clone {name}"):
+                decisions.transactions += _remove_unrecorded(inputs, name)
     return decisions
+
+
+def is_removed(state: ClusterState, name: StackName) -> bool:
+    """Return whether nothing is left of a clone: neither its stack, its volumes nor its record."""
+    return not (name in state.stacks or state.volumes_of_stack(name) or name in state.clones)
 
 
 def describe_clone_progress(inputs: ReconcileInput, clone: Clone) -> str:
@@ -74,13 +91,36 @@ def _advance(inputs: ReconcileInput, stored: Versioned[Clone]) -> Iterator[Trans
         entry = build_activity(inputs.now, clone.name, limit, kind=ActivityKind.ROLLOUT, is_failure=True)
         yield merge_all([stored.build_update(exceeded_limit=limit), entry], f"clone {clone.name} has reached a limit")
     elif clone.step is CloneStep.COPYING:
-        operations = [state.volume_operations[id_].value for id_ in clone.operations if id_ in state.volume_operations]
-        if failed := next((operation for operation in operations if operation.step is OperationStep.FAILED), None):
-            yield _build_failure(inputs, stored, f"its data was not copied: {failed.error}")
-        elif all(operation.is_finished for operation in operations):
-            yield _build_step(inputs, stored, CloneStep.SANITIZING if clone.sanitizer else CloneStep.CREATED)
+        yield from _await_data(inputs, stored)
     elif clone.step is CloneStep.SANITIZING and clone.sanitizer:
         yield from _sanitize(inputs, stored, clone.sanitizer)
+
+
+def _await_data(inputs: ReconcileInput, stored: Versioned[Clone]) -> Iterator[Transaction]:
+    """Yield a clone's next step once the operations that fill its volumes have ended."""
+    state = inputs.state
+    clone = stored.value
+    is_test = clone.purpose is ClonePurpose.BACKUP_TEST
+    operations = [state.volume_operations[id_].value for id_ in clone.operations if id_ in state.volume_operations]
+    if failed := next((operation for operation in operations if operation.step is OperationStep.FAILED), None):
+        yield _build_failure(inputs, stored, f"its data was not {'restored' if is_test else 'copied'}: {failed.error}")
+    elif all(operation.is_finished for operation in operations):
+        yield _build_step(inputs, stored, CloneStep.SANITIZING if clone.sanitizer else CloneStep.CREATED)
+    elif is_test and inputs.now - clone.step_since >= TEST_COPY_TIMEOUT_S:
+        yield _build_failure(inputs, stored, f"it was not restored within {format_duration(TEST_COPY_TIMEOUT_S)}")
+
+
+def _has_test_ended(state: ClusterState, name: StackName) -> bool:
+    stored = tests_of(state).get(name)
+    return stored is None or stored.value.step is RestoreTestStep.ENDED
+
+
+def _remove_unrecorded(inputs: ReconcileInput, name: StackName) -> Iterator[Transaction]:
+    """Yield the next step in the removal of a clone without a record: its stack, and then its volumes."""
+    if name in inputs.state.stacks:
+        yield build_stack_removal(inputs.state, name)
+    else:
+        yield from build_volume_removals(inputs, name)
 
 
 def _is_built_for(tag: Versioned[ImageTag], clone: Versioned[Clone]) -> bool:
@@ -91,9 +131,12 @@ def _is_built_for(tag: Versioned[ImageTag], clone: Versioned[Clone]) -> bool:
 
 def _find_cause_of_removal(inputs: ReconcileInput, clone: Clone) -> str:
     """Return why a clone must be removed now, or an empty string."""
+    if clone.purpose is ClonePurpose.BACKUP_TEST:
+        # Even a failed or evicted clone stays until the test has recorded that as its result.
+        return "its test has ended" if _has_test_ended(inputs.state, clone.name) else ""
     if clone.expires_at is not None and inputs.now >= clone.expires_at:
         return "it has expired"
-    if is_rehearsal(clone.name) and inputs.state.find_parent(clone) is None:
+    if clone.purpose is ClonePurpose.REHEARSAL and inputs.state.find_parent(clone) is None:
         # A rehearsal is a temporary clone on which a release is tried. It must not outlive its parent, or the users of
         # a new stack with the parent's name would get access to it.
         return "its stack was removed"

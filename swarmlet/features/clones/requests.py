@@ -5,10 +5,15 @@ from typing import NamedTuple
 
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.stack_copies import CopyRequest, SnapshotSource, SourceCluster
+from swarmlet.model.clone_purposes import (
+    ClonePurpose,
+    find_governing_stack,
+    find_reserved_purpose,
+)
 from swarmlet.model.clones import CLONES, Clone, CloneAllowance, CloneStep
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment
-from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy, stack_of
+from swarmlet.model.ids import StackName, stack_of
 from swarmlet.model.spec import FILE_NAME_PATTERN, ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
@@ -155,7 +160,7 @@ def plan_clone(
 
 def compute_expiry(name: str, ttl_s: float | None, now: float) -> float | None:
     """Return the Unix time at which a clone expires."""
-    if is_rehearsal(name):
+    if find_reserved_purpose(name) is ClonePurpose.REHEARSAL:
         return now + min(ttl_s or REHEARSAL_TTL_S_MAX, REHEARSAL_TTL_S_MAX)
     return None if ttl_s is None else now + ttl_s
 
@@ -166,18 +171,17 @@ def refuse(name: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> Adm
 
 
 def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -> None:
-    """Raise `AdmissionError` unless the parent may be cloned now, under the requested name.
-
-    A rehearsal is a temporary clone on which a release is tried, and a test copy is the stack of a test restore.
-    """
+    """Raise `AdmissionError` unless the parent may be cloned now, under the requested name."""
     name = request.name
+    reserved_purpose = find_reserved_purpose(name)
+    is_rehearsal = reserved_purpose is ClonePurpose.REHEARSAL
     if name in state.clones and name in state.stacks and state.clones[name].value.step is CloneStep.FAILED:
         raise refuse(name, f"an earlier attempt has failed: remove it with 'swarmlet rm {name}', and try again")
     if name in state.clones:
         raise refuse(name, "it exists, or is being removed: choose another name, or see 'swarmlet preview ls'")
     is_held = any(service.hold for service in list_services(state, parent))  # a held service may not start yet
     is_incomplete = parent in state.clones and state.clones[parent].value.step is not CloneStep.CREATED
-    if is_held or is_incomplete or is_test_copy(parent) or is_rehearsal(parent):
+    if is_held or is_incomplete or state.is_temporary_clone(parent):
         raise refuse(name, f"{parent} is itself an incomplete or temporary copy")
     # A task left from an earlier stack of this name would be in the clone's network, and could read unsanitized data.
     if request.sanitizer and any(stack_of(task.value.service) == name for task in state.tasks.values()):
@@ -186,15 +190,15 @@ def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -
     # is the parent, or a preview that has the parent's data.
     governing_stack = find_governing_stack(name)
     is_for_preview = governing_stack in state.clones and state.clones[governing_stack].value.parent == parent
-    is_rehearsal_of_other_stack = is_rehearsal(name) and governing_stack != parent and not is_for_preview
-    if is_test_copy(name) or is_rehearsal_of_other_stack:
+    is_rehearsal_of_other_stack = is_rehearsal and governing_stack != parent and not is_for_preview
+    if reserved_purpose is ClonePurpose.BACKUP_TEST or is_rehearsal_of_other_stack:
         raise refuse(name, "that name is reserved: choose another", RefusalKind.INVALID)
     # Only the services for which the rehearsed files declare it get the outbound network.
-    if is_rehearsal(name) and (set(request.allowances) - {CloneAllowance.OUTBOUND} or request.has_routes):
+    if is_rehearsal and (set(request.allowances) - {CloneAllowance.OUTBOUND} or request.has_routes):
         raise refuse(name, "a rehearsal is always isolated, and has no routes", RefusalKind.INVALID)
-    rehearsals = [other for other in state.clones if other in state.stacks and is_rehearsal(other)]
+    rehearsals = [other for other in state.stacks if state.purpose_of(other) is ClonePurpose.REHEARSAL]
     rehearsal_count = sum(find_governing_stack(other) == governing_stack for other in rehearsals)
-    if is_rehearsal(name) and rehearsal_count >= REHEARSALS_MAX:
+    if is_rehearsal and rehearsal_count >= REHEARSALS_MAX:
         raise refuse(name, f"{governing_stack} has {REHEARSALS_MAX} rehearsals: wait, or see 'swarmlet preview ls'")
 
 

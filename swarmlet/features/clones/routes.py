@@ -11,6 +11,7 @@ from swarmlet.features.clones.endpoints import CloneLifetime, CloneRequest, Clon
 from swarmlet.features.clones.lifecycle import describe_clone_progress
 from swarmlet.features.clones.requests import compute_expiry, refuse
 from swarmlet.model.access import Permission
+from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.clones import CLONES, Clone
 from swarmlet.model.frozen import decode
 from swarmlet.model.ids import StackName
@@ -24,8 +25,9 @@ routes = Routes()
 
 @routes.view(endpoints.LIST_CLONES)
 def list_clones(snapshot: ClusterSnapshot, _call: Call) -> list[CloneView]:
-    """List the clones, including those of running rehearsals."""
-    return [_build_view(snapshot, stored.value) for _, stored in sorted(snapshot.state.clones.items())]
+    """List the clones, including those of running rehearsals. Test restores are shown with their backups."""
+    clones = [stored.value for _, stored in sorted(snapshot.state.clones.items())]
+    return [_build_view(snapshot, clone) for clone in clones if clone.purpose is not ClonePurpose.BACKUP_TEST]
 
 
 @routes.handle(endpoints.CLONE_STACK)
@@ -48,7 +50,8 @@ async def set_clone_lifetime(call: Call[CloneLifetime]) -> WriteReply:
     name = call.path["stack"]
 
     def build(state: ClusterState) -> Transaction:
-        if name not in state.clones or name not in state.stacks:
+        is_listed = name in state.clones and state.purpose_of(name) is not ClonePurpose.BACKUP_TEST
+        if not is_listed or name not in state.stacks:
             raise refuse(name, "there is no such clone: see 'swarmlet preview ls'", RefusalKind.UNKNOWN)
         expires_at = compute_expiry(name, call.body.ttl_s, call.agent.take_snapshot().now)
         return state.clones[name].build_update(f"clone {name}: new lifetime", expires_at=expires_at)
@@ -58,4 +61,5 @@ async def set_clone_lifetime(call: Call[CloneLifetime]) -> WriteReply:
 
 def _build_view(snapshot: ClusterSnapshot, clone: Clone) -> CloneView:
     step = clone.step if clone.name in snapshot.state.stacks else "removing"
-    return CloneView.from_sources(clone, step=step, progress=describe_clone_progress(snapshot.reconcile_input, clone))
+    progress = describe_clone_progress(snapshot.reconcile_input, clone)
+    return CloneView.from_sources(clone, purpose=clone.purpose, step=step, progress=progress)

@@ -16,10 +16,11 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.volumes.core.operations import start_operation
 from swarmlet.features.volumes.core.requests import choose_node, new_volume
+from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.clones import Clone
 from swarmlet.model.encrypted_fields import convert_sensitive_texts, decrypt_texts
-from swarmlet.model.ids import NO_NODE, NodeId, StackName, is_rehearsal, service_id
-from swarmlet.model.objects import STACKS
+from swarmlet.model.ids import NO_NODE, NodeId, StackName, service_id
+from swarmlet.model.objects import STACKS, Stack
 from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.secrets import SECRET_VALUES, Secret, SecretKind, StateKey
 from swarmlet.model.service.placement import PRIORITY_MAX
@@ -28,7 +29,14 @@ from swarmlet.model.spec import MountKind, ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volume_claims import PlacementGroup, Replica, VolumeUsage
-from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKind, Volume, VolumeClass
+from swarmlet.model.volumes import (
+    VOLUME_OPERATIONS,
+    OperationKind,
+    RestoreSource,
+    RestoreSourceKind,
+    Volume,
+    VolumeClass,
+)
 from swarmlet.workloads.admission import AdmissionContext, AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import ANONYMOUS_RELEASE, Release, build_deploy, services_of_stack
@@ -98,13 +106,14 @@ class CopyRequest(NamedTuple):
     specs: Mapping[str, ServiceSpec] | None = None
     """The stored service specs to copy. None copies the stack's current specs."""
     clone: Clone | None = None
+    """The record with the copy's allowances and restrictions. A backup test needs none, since it is never opened."""
     release: Release = ANONYMOUS_RELEASE
     overrides: Mapping[str, RehearsalOverrides] = {}
     """For a rehearsal, by service."""
 
     def apply_overrides(self, specs: Mapping[str, ServiceSpec]) -> dict[str, ServiceSpec]:
         """Return the decrypted specs to copy. In a rehearsal, only a service that declares it can reach the outside."""
-        if not is_rehearsal(self.name):
+        if self.clone is None or self.clone.purpose is not ClonePurpose.REHEARSAL:
             return dict(specs)
         return {name: self.overrides.get(name, RehearsalOverrides()).apply(spec) for name, spec in specs.items()}
 
@@ -139,7 +148,11 @@ class StackCopier:
             if volume in volumes_with_source:
                 counterparts[volume] = counterpart
 
-        deploy = self._build_deploy(source, request, copied_specs) if copied_specs else Transaction((), ())
+        if copied_specs:
+            deploy = self._build_deploy(source, request, copied_specs)
+        else:
+            # A clone without a stack counts as removed, and would lose its volumes.
+            deploy = build_write(Stack(name=name, services=(), deployed_at=self._inputs.now), None)
         # The size limit is the only volume option that a copied service keeps.
         size_limited_volumes = set[str]()
         for spec in copied_specs.values():
@@ -327,6 +340,15 @@ class StackCopier:
             policies=convert_sensitive_texts(policies, encrypt),
             is_compared=any(request.backups[original].is_compared for original in new_by_original),
         )
+
+
+def build_record(clone: Clone, copy: Transaction) -> Transaction:
+    """Write a new clone's record. It names the volume operations that `copy` starts, so that the leader awaits them."""
+    operation_ids = []
+    for write in copy.operations:
+        if write.key.startswith(VOLUME_OPERATIONS):
+            operation_ids.append(write.key.removeprefix(VOLUME_OPERATIONS))
+    return build_write(clone.model_copy(update={"operations": tuple(operation_ids)}), None)
 
 
 def _refuse(name: StackName, message: str) -> AdmissionError:

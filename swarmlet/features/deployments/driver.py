@@ -29,8 +29,9 @@ from swarmlet.features.deployments.rehearsal import rehearse
 from swarmlet.features.deployments.task_output import list_failed_tasks, read_last_lines
 from swarmlet.features.deployments.undo import traffic
 from swarmlet.features.deployments.witnesses import ask_nodes
+from swarmlet.model.clone_purposes import find_governing_stack
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin
-from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy
+from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Task
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.admission import AdmissionError
@@ -172,7 +173,7 @@ class Driver:
         """Log a rollout's steps, also for the deployment that it rehearses on a clone or rolls back automatically."""
         stack = deployment.stack
         # Each destination is a deployment and the prefix for its lines. A temporary copy gets no log of its own.
-        destinations = [] if is_rehearsal(stack) or is_test_copy(stack) else [(deployment, "")]
+        destinations = [] if snapshot.state.is_temporary_clone(stack) else [(deployment, "")]
         for stored in snapshot.state.deployments.get(StackName(find_governing_stack(stack)), {}).values():
             cause = stored.value
             if cause.rehearsal is not None and cause.rehearsal.clone == stack:

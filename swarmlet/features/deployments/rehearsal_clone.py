@@ -38,10 +38,11 @@ from swarmlet.features.logs.endpoints import LogSearchQuery
 from swarmlet.features.stacks.overrides import build_overrides
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
+from swarmlet.model.clone_purposes import ClonePurpose, name_temporary_clone
 from swarmlet.model.clones import Clone, CloneAllowance, CloneStep
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.evidence import strip_terminal_escapes
-from swarmlet.model.ids import NAME_CHARACTERS_MAX, REHEARSAL_PREFIX, NodeId, StackName, service_id, stack_of
+from swarmlet.model.ids import NAME_CHARACTERS_MAX, NodeId, StackName, service_id, stack_of
 from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Health, Phase
 from swarmlet.model.revision_links import is_init_service
@@ -87,7 +88,7 @@ class RehearsalClone:
         self._key = key
         self._principal = planner.inputs.principal
         self._stack = background.deployment.stack
-        self.name = StackName(f"{REHEARSAL_PREFIX}{self._stack}-{secrets.token_hex(3)}")
+        self.name = name_temporary_clone(ClonePurpose.REHEARSAL, self._stack, secrets.token_hex(3))
         self.is_for_preview = background.deployment.rehearsal.is_for_preview
         # A pull request must not give itself the network that its preview lacks.
         self.overrides = {} if self.is_for_preview else planner.update.parsed.rehearsal_overrides

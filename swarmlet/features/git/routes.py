@@ -41,6 +41,7 @@ from swarmlet.features.git.views import build_follow_views
 from swarmlet.features.stacks.removal import describe_git_keys_loss
 from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.model.access import Permission
+from swarmlet.model.clone_purposes import find_reserved_purpose
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.git import (
@@ -53,7 +54,7 @@ from swarmlet.model.git import (
     GitSource,
     PrivateGitKeys,
 )
-from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
+from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
@@ -297,7 +298,7 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
     clone = call.state.clones.get(stack)
     longest_name = name_preview(stack, 9_999_999) if previews else stack
     # The cluster's own temporary copies of stacks, and previews, cannot follow a repository.
-    is_reserved = is_rehearsal(stack) or is_test_copy(stack) or (clone and clone.value.preview_of)
+    is_reserved = find_reserved_purpose(stack) or (clone and clone.value.preview_of)
     if is_reserved or not all(re.fullmatch(NAME_PATTERN, name) for name in (stack, longest_name)):
         raise GitFailed(f"{stack!r} is reserved, too long, or not a stack's name: use a-z, 0-9, - and _")
     _check_may_build(call, stack, options)

@@ -63,7 +63,7 @@ class StackRemoval:
             raise
 
         # The leader deletes a clone's volumes.
-        is_clone = stack in call.state.clones
+        is_clone = call.state.is_copy(stack)
         operations = [] if is_clone else await self._delete_volumes()
         kept_volumes = [] if is_clone else sorted(volume.name for volume in call.state.volumes_of_stack(stack))
         return StackRemovalReply(
@@ -88,14 +88,14 @@ class StackRemoval:
         call = self._call
         stack = self._stack
         self._deleted_volumes = self._select_volumes(state)
-        if self._deleted_volumes and stack not in state.stacks and stack not in state.clones:
+        if self._deleted_volumes and stack not in state.stacks and not state.is_copy(stack):
             raise NotFound(
                 f"the stack {stack} is not deployed: delete its volumes with 'swarmlet volume prune {stack}'"
             )
         removal = build_stack_removal(state, stack)
         call.declare_losses([*self._list_losses(state), *list_protection_losses(state, state.after(removal))])
         entry = build_activity(call.now(), stack, f"{call.principal.name} removed {stack}", kind=ActivityKind.ROLLOUT)
-        if stack not in state.clones and len(state.volumes_of_stack(stack)) > len(self._deleted_volumes):
+        if not state.is_copy(stack) and len(state.volumes_of_stack(stack)) > len(self._deleted_volumes):
             # The next deploy gets this data, and so must not get a default in place of its password.
             source = load_current_source(state, call.agent.vault, stack)
             removal = removal.merge(build_names_record(state, stack, source.supplied_names))
@@ -103,7 +103,7 @@ class StackRemoval:
 
     def _select_volumes(self, state: ClusterState) -> list[Volume]:
         """Return the volumes that go with the stack. Those that another stack uses never do."""
-        is_clone = self._stack in state.clones
+        is_clone = state.is_copy(self._stack)
         selected = []
         for volume in state.volumes_of_stack(self._stack):
             is_shared = any(service.stack != self._stack for service in users_of(state, volume).services)
@@ -115,7 +115,7 @@ class StackRemoval:
     def _list_losses(self, state: ClusterState) -> Iterator[Loss]:
         stack = self._stack
         kept_volumes = []
-        if stack not in state.clones:
+        if not state.is_copy(stack):
             kept_volumes = [volume for volume in state.volumes_of_stack(stack) if volume not in self._deleted_volumes]
         yield _describe_stack_loss(state, stack, kept_volumes)
         yield from self._container_losses

@@ -22,7 +22,8 @@ from swarmlet.features.volumes.storage.copies import Copy
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.features.volumes.writers import Writers
-from swarmlet.model.ids import StackName, VolumeId, identify_original
+from swarmlet.model.clone_purposes import identify_original
+from swarmlet.model.ids import StackName, VolumeId
 from swarmlet.model.volumes import (
     CLONE_SNAPSHOT_PREFIX,
     CopyRole,

@@ -7,8 +7,8 @@ from swarmlet.migrations.v1.config import list_setting_obstacles
 from swarmlet.migrations.v1.state_objects import STACK_REVISIONS, Plain, PlainObjects
 from swarmlet.migrations.v1.state_volumes import is_unfinished
 from swarmlet.model.backups import STACK_SETTINGS
+from swarmlet.model.clone_purposes import ClonePurpose, find_reserved_purpose
 from swarmlet.model.git import GIT_SOURCES
-from swarmlet.model.ids import is_test_copy
 from swarmlet.model.machines import NODE_POOLS
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import CLUSTER_SCOPE, POLICIES
@@ -58,7 +58,8 @@ def find_unsettled(objects: PlainObjects) -> Iterator[str]:
         yield f"The data of {stack} is being restored. Wait until 'swarmlet volume ls' shows that this has ended."
 
     for operation in objects[VOLUME_OPERATIONS].values():
-        is_reported = operation["stack"] in restored_stacks or is_test_copy(operation["stack"])
+        is_test = find_reserved_purpose(operation["stack"]) is ClonePurpose.BACKUP_TEST
+        is_reported = operation["stack"] in restored_stacks or is_test
         if is_unfinished(operation) and operation["kind"] in ("move", "failover", "restore") and not is_reported:
             volume_name = operation["volumes"][0]["name"]
             yield (

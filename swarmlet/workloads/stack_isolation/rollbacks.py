@@ -32,7 +32,7 @@ def restrict_earlier_service(state: ClusterState, stack: StackName, spec: Servic
         AdmissionError: If the restrictions would change another service, or this service's template. The template
             identifies the revision, so the result would not be the requested revision.
     """
-    if stack not in state.clones:
+    if not state.is_copy(stack):
         return spec
     specs = collect_specs(state, stack) | {spec.name: spec}
     restricted = restrict_earlier_stack(state, stack, specs)

@@ -3,7 +3,8 @@
 import pytest
 
 from swarmlet.model.access import AccessGrant, AccessRole
-from swarmlet.model.ids import TEST_COPY_PREFIX, ServiceId, StackName
+from swarmlet.model.clone_purposes import ClonePurpose, name_temporary_clone
+from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Service, Stack
 from swarmlet.model.spec import MountKind, ServiceSpec
 from swarmlet.model.transaction import build_write, merge_all
@@ -97,7 +98,7 @@ def test_a_database_is_tested_alone_and_an_application_with_its_stack() -> None:
 
 
 def test_no_stack_pattern_grants_access_to_a_test_restore() -> None:
-    name = f"{TEST_COPY_PREFIX}bank-1a2b3c"
+    name = name_temporary_clone(ClonePurpose.BACKUP_TEST, "bank", "1a2b3c")
 
     assert not AccessGrant(role=AccessRole.DEPLOYER, stacks=("*test*",)).covers_stack(name)
     assert AccessGrant(role=AccessRole.DEPLOYER).covers_stack(name)

@@ -21,7 +21,7 @@ from swarmlet.features.backups.core.retention import merge_retentions
 from swarmlet.model.activity import RESTORE_ENTRY, Activity, ActivityKind
 from swarmlet.model.alerts import INCIDENTS
 from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestStep, VolumeBackups
-from swarmlet.model.ids import NO_NODE, NodeId, StackName, is_test_copy
+from swarmlet.model.ids import NO_NODE, NodeId, StackName
 from swarmlet.model.quantities import format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
@@ -59,9 +59,9 @@ def plan_cluster_restore(state: ClusterState, records: Sequence[VolumeBackups], 
         backups = tuple(backup for backup in reachable if backup.id not in record.missing)
         reachable_records.append(record.model_copy(update={"backups": backups}))
 
-    # The temporary stacks of test restores are not restored.
+    # The clones of rehearsals and test restores are not restored.
     usage = VolumeUsage(state)
-    volumes = [stored.value for stored in state.volumes.values() if not is_test_copy(stored.value.stack)]
+    volumes = [stored.value for stored in state.volumes.values() if not state.is_temporary_clone(stored.value.stack)]
     selected_backups = _select_backups(state, usage, reachable_records, volumes)
     backup_by_volume: dict[str, Backup | None] = {}
     emptied = {}

@@ -1,7 +1,7 @@
-"""The leader's decisions about test restores: when one may begin, how it ends, and the removal of its copy.
+"""The leader's decisions about test restores: their queue, and their results.
 
-A test restores a set into an isolated copy of its stack (`isolation`). The restore fails unless the files match their
-manifest. The test passes once the services that write to those volumes are healthy on them.
+A test restores a set into a clone of its stack, which `clones.lifecycle` fills and removes. The restore fails unless
+the files match their manifest. The test passes once the services that write to those volumes are healthy on them.
 """
 
 import hashlib
@@ -11,8 +11,9 @@ from swarmlet.errors import escape_unprintable
 from swarmlet.features.backup_records.records import build_state_outdated, find_set, records_of, tests_of
 from swarmlet.features.backup_records.schedules import policy_of_set
 from swarmlet.features.backups.core.methods import policy_of
-from swarmlet.features.volumes.core.confinement import describe_reported_limit, find_reported_limits
-from swarmlet.features.volumes.core.requests import build_volume_removals
+from swarmlet.features.clones.lifecycle import is_removed
+from swarmlet.features.clones.limits import find_exceeded_limit
+from swarmlet.features.volumes.core.confinement import find_reported_limits
 from swarmlet.model.backups import (
     ERROR_CHARACTERS_MAX,
     Backup,
@@ -23,23 +24,26 @@ from swarmlet.model.backups import (
     RestoreTestRun,
     RestoreTestStep,
 )
+from swarmlet.model.clone_purposes import (
+    ClonePurpose,
+    name_temporary_clone,
+)
+from swarmlet.model.clones import CloneStep
 from swarmlet.model.databases import identify_image
-from swarmlet.model.ids import TEST_COPY_PREFIX, ServiceId, StackName, VolumeId, identify_original
+from swarmlet.model.ids import ServiceId, StackName, VolumeId
 from swarmlet.model.observed import LimitKind, Phase, TaskStatus
-from swarmlet.model.quantities import format_duration
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.model.volume_claims import find_initializing_volumes, list_written_volumes
-from swarmlet.model.volumes import OperationKind, OperationStep, Volume
+from swarmlet.model.volumes import Volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.commands import build_stack_removal, services_of_stack
+from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.controllers.stacks.deployments import list_skippable_services, require_activated
 
 TESTS_MAX = 2
 """The number of slots for concurrent tests. Each stack runs at most one test at a time."""
 SLOT_TIMEOUT_S = 300.0
 """A test that stays in one step for longer gives up its slot, so that it does not block the tests of other stacks."""
-RESTORE_TIMEOUT_S = 24 * 3600.0
 START_TIMEOUT_S = 600.0
 """Added to the start period of a service's health check."""
 PULL_TIMEOUT_S = 3600.0
@@ -49,8 +53,7 @@ def build_test_start(
     state: ClusterState, stack: StackName, set_id: str, volumes: Sequence[Volume], now: float
 ) -> Transaction:
     """Queue a test restore of a backup set, which holds the backups that were taken together from `volumes`."""
-    digest = hashlib.sha256(f"{set_id} {state.revision}".encode()).hexdigest()[:6]
-    name = StackName(f"{TEST_COPY_PREFIX}{identify_original(stack)}-{digest}")
+    name = _name_test(state, stack, set_id)
     # A test that a user has requested checks at least the files, even if the policy asks for no tests.
     starts_services = bool(volumes) and policy_of_set(volumes).test is RestoreTestMode.START
     mode = RestoreTestMode.START if starts_services else RestoreTestMode.FILES
@@ -99,7 +102,9 @@ def select_next_test(inputs: ReconcileInput) -> Versioned[RestoreTestRun] | None
         if test.step is RestoreTestStep.PENDING:
             continue
         # A test that is stuck in one step gives up its slot, so that it does not block the tests of other stacks.
-        holds_slot = inputs.now - test.step_since < SLOT_TIMEOUT_S
+        clone = inputs.state.clones.get(test.name)
+        progressed_at = max(test.step_since, clone.value.step_since) if clone else test.step_since
+        holds_slot = inputs.now - progressed_at < SLOT_TIMEOUT_S
         if holds_slot:
             used_slot_count += 1
         # An ended test, whose copy is being removed, blocks its stack only for as long as it holds a slot.
@@ -116,22 +121,34 @@ def select_next_test(inputs: ReconcileInput) -> Versioned[RestoreTestRun] | None
 
 def advance_test(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
     """Yield the next transactions of a test, if it has begun."""
-    match stored.value.step:
-        case RestoreTestStep.RESTORING:
-            yield from _advance_restoring_step(inputs, stored)
-        case RestoreTestStep.STARTING:
-            yield from _advance_starting_step(inputs, stored)
-        case RestoreTestStep.ENDED:
-            yield from _remove_copy(inputs, stored)
-        case RestoreTestStep.PENDING:
-            pass
+    state = inputs.state
+    test = stored.value
+    if test.step is RestoreTestStep.PENDING:
+        return
+    if _has_ended(test):
+        if is_removed(state, test.name):
+            yield stored.build_delete(f"the test restore {test.name} is over")
+        return
+    if test.name not in state.clones:
+        yield _build_repetition(inputs, stored)
+        return
+
+    clone = state.clones[test.name].value
+    if test.name not in state.stacks:
+        yield build_test_result(inputs, stored, "its copy of the stack was removed")
+    elif any(limit.kind is LimitKind.EVICTED for limit in find_reported_limits(inputs, test.name).values()):
+        yield build_test_result(inputs, stored, "its copy of the stack was evicted")
+    elif clone.step is CloneStep.FAILED:
+        yield build_test_result(inputs, stored, clone.error)
+    elif clone.step is CloneStep.CREATED:
+        yield from _advance_starting_step(inputs, stored)
 
 
 def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun], error: str) -> Transaction:
     """End a test, and record its result on each tested backup. An empty `error` means that the test passed."""
     state = inputs.state
     test = stored.value
-    limit = describe_reported_limit(inputs, test.name) if error else ""
+    limit = find_exceeded_limit(inputs, test.name) if error else ""
     if limit:
         error = f"the backup could not be tested, and may be intact. {limit.removesuffix('.')}"
     error = escape_unprintable(error)[:ERROR_CHARACTERS_MAX]
@@ -175,36 +192,27 @@ def _has_ended(test: RestoreTestRun) -> bool:
     return test.step is RestoreTestStep.ENDED
 
 
-def _advance_restoring_step(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
-    """Fail a test whose volume restores failed or timed out. Once they finish, start its services or pass it."""
-    test = stored.value
-    restores = []
-    for operation in inputs.state.volume_operations.values():
-        if operation.value.stack == test.name and operation.value.kind is OperationKind.RESTORE:
-            restores.append(operation.value)
+def _name_test(state: ClusterState, stack: StackName, seed: str) -> StackName:
+    token = hashlib.sha256(f"{seed} {state.revision}".encode()).hexdigest()[:6]
+    return name_temporary_clone(ClonePurpose.BACKUP_TEST, stack, token)
 
-    if failed := next((restore for restore in restores if restore.step is OperationStep.FAILED), None):
-        yield build_test_result(inputs, stored, failed.error)
-    elif inputs.now - test.step_since >= RESTORE_TIMEOUT_S:
-        yield build_test_result(inputs, stored, f"it was not restored within {format_duration(RESTORE_TIMEOUT_S)}")
-    elif all(restore.is_finished for restore in restores):
-        # A test without services checks only the files, so it passes once they are restored.
-        start = stored.build_update(step=RestoreTestStep.STARTING, step_since=inputs.now)
-        yield start if test.services else build_test_result(inputs, stored, error="")
+
+def _build_repetition(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Transaction:
+    """End a test whose clone has no record, because an older leader began it, and queue it again.
+
+    Writing a record for the running copy would change the id under which nodes keep its files (`identify_copy`).
+    """
+    test = stored.value
+    name = _name_test(inputs.state, test.stack, test.name)
+    repetition = RestoreTestRun(name=name, stack=test.stack, set_id=test.set_id, mode=test.mode, step_since=inputs.now)
+    end = stored.build_update(step=RestoreTestStep.ENDED, step_since=inputs.now)
+    return merge_all([end, build_write(repetition, None)], f"repeat the test restore {test.name} in {name}")
 
 
 def _advance_starting_step(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
     """Pass a test once the tested services are healthy on the restored data, or fail it if one cannot start."""
     state = inputs.state
     test = stored.value
-    if not all(service in state.services for service in test.services):
-        yield build_test_result(inputs, stored, "its copy of the stack was removed")
-        return
-
-    if any(limit.kind is LimitKind.EVICTED for limit in find_reported_limits(inputs, test.name).values()):
-        yield build_test_result(inputs, stored, "its copy of the stack was evicted")
-        return
-
     statuses = {}
     unhealthy = []
     for service in services_of_stack(state, test.name):
@@ -279,7 +287,7 @@ def _has_failed(
         start_period_s = template.health_check.start_period_s if template.health_check else 0
         pull_s = status.pull_s if status else 0
         limit_s = START_TIMEOUT_S + start_period_s + pull_s
-    return inputs.now - test.step_since >= limit_s
+    return inputs.now - inputs.state.clones[test.name].value.step_since >= limit_s
 
 
 def _describe_failure(inputs: ReconcileInput, service: ServiceId, status: TaskStatus | None) -> str:
@@ -291,15 +299,3 @@ def _describe_failure(inputs: ReconcileInput, service: ServiceId, status: TaskSt
     if is_known_database:
         return summary
     return f"{summary}: if it needs the internet or its host's files, write 'test: files' in the backup policy"
-
-
-def _remove_copy(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
-    """Yield the next cleanup step of an ended test: remove its stack, then its volumes, then the test's record."""
-    state = inputs.state
-    test = stored.value
-    if test.name in state.stacks:
-        yield build_stack_removal(state, test.name)
-    elif state.volumes_of_stack(test.name):
-        yield from build_volume_removals(inputs, test.name)
-    else:
-        yield stored.build_delete(f"the copy {test.name} is removed")

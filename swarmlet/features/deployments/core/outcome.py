@@ -1,11 +1,11 @@
 """Decide whether a deployment whose services have started is healthy, has failed, or is still rolling out."""
 
 from swarmlet.features.deployments.undo import losses, rollback
+from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.deployments import (
     Deployment,
     DeploymentStatus,
 )
-from swarmlet.model.ids import is_rehearsal
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -43,7 +43,8 @@ def update_outcome(
     if (verdict.status, reason) == (deployment.status, deployment.reason):
         return None
     # A rehearsal's clone keeps its failed tasks, so that they can be examined.
-    can_roll_back = inputs.state.last_healthy_deployment(deployment) is not None and not is_rehearsal(deployment.stack)
+    is_rehearsal = inputs.state.purpose_of(deployment.stack) is ClonePurpose.REHEARSAL
+    can_roll_back = inputs.state.last_healthy_deployment(deployment) is not None and not is_rehearsal
     status = DeploymentStatus.ROLLING_BACK if verdict.needs_rollback and can_roll_back else verdict.status
     judged = deployment.with_status(status, inputs.now, reason=reason, has_stalled=has_stalled)
     if status is DeploymentStatus.ROLLING_BACK:

@@ -9,9 +9,10 @@ from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
 from swarmlet.features.deployments.plan.edits import require_edited_deployment
 from swarmlet.model.access import CREDENTIALS, Principal
+from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.databases import identify_server
-from swarmlet.model.ids import StackName, is_rehearsal, is_test_copy
+from swarmlet.model.ids import StackName
 from swarmlet.model.objects import STACKS
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.releases.features import downgrade_to_level
@@ -133,9 +134,9 @@ def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> Isol
     """Return what to deploy. A clone stays isolated, and keeps its parent's restrictions. Raises `AdmissionError`."""
     stack = StackName(spec.name)
     stored = state.clones.get(spec.name)
-    if is_rehearsal(stack):
+    if state.purpose_of(stack) is ClonePurpose.REHEARSAL:
         raise _refuse(stack, "has a name that is reserved for rehearsals: choose another")
-    if is_test_copy(stack):  # nodes would delete its data when they need space
+    if state.purpose_of(stack) is ClonePurpose.BACKUP_TEST:  # nodes would delete its data when they need space
         raise _refuse(stack, "has a name that is reserved for test restores: choose another")
     if stored is None:
         return IsolatedStack(spec)

@@ -46,7 +46,7 @@ def find_precedents(
     parsed: "ParsedStack",
 ) -> Precedents:
     """Return what a deploy goes against, given the states without and with its services."""
-    if deployment is None or deployment.stack in before.clones:
+    if deployment is None or before.is_copy(deployment.stack):
         return Precedents([], [])  # a clone's data is a disposable copy
     stack = deployment.stack
     unsent_files = {name: path.bundle.fingerprint or "" for name, path in parsed.relative_paths.items()}

@@ -144,7 +144,7 @@ class _Comparison:
 
         # A volume outlives the last service that mounts it, except that a clone's volumes go with the clone.
         if not self._usage.services_of(volume):
-            is_of_removed_clone = volume.stack in self._after.clones and volume.stack not in self._after.stacks
+            is_of_removed_clone = self._after.is_copy(volume.stack) and volume.stack not in self._after.stacks
             return {"action": "remove" if is_of_removed_clone else "release"}
 
         for fault in find_faults(self._snapshot.reconcile_input, volume):

@@ -24,9 +24,10 @@ from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.features.secrets.changes import parse_secret_value
 from swarmlet.model.access import Permission
+from swarmlet.model.clone_purposes import find_reserved_purpose
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, Rehearsal
 from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
-from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
+from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.model.warnings import WarningKind
@@ -43,7 +44,7 @@ routes = Routes()
 async def open_deployment(call: Call[DeploymentIntent]) -> OpenReply:
     """Record a deployment whose images the caller is about to build. The stack need not exist."""
     stack = call.path["stack"]
-    if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack) or is_test_copy(stack):
+    if not re.fullmatch(NAME_PATTERN, stack) or find_reserved_purpose(stack):
         why = "is reserved, too long, or not a stack's name: use a-z, 0-9, - and _"
         raise web.HTTPBadRequest(text=f"{quote_for_message(stack)} {why}")
     reply = OpenReply(revision=0, number=0, opened_at=0.0)  # filled by `build`, which runs again after a conflict

@@ -41,9 +41,10 @@ from swarmlet.features.deployments.witnesses import examine_server
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.model.access import Permission
 from swarmlet.model.backups import DEFAULT_REPOSITORY
+from swarmlet.model.clone_purposes import ClonePurpose, find_reserved_purpose
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment, RestorePointKind
-from swarmlet.model.ids import StackName, is_rehearsal
+from swarmlet.model.ids import StackName
 from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.quantities import format_time
 from swarmlet.model.secrets import StateKey
@@ -87,7 +88,7 @@ async def restore_stack(call: Call[RestoreRequest]) -> RestoreReply:
         # Whoever has a clone can read the data.
         check_permission(call.principal, Permission.EXEC, stack)
         check_permission(call.principal, Permission.DEPLOY, name)
-    if name == stack or is_rehearsal(name):
+    if name == stack or find_reserved_purpose(name) is ClonePurpose.REHEARSAL:
         raise web.HTTPBadRequest(text=f"a copy cannot be named {name}: choose another name")
 
     restore = _Restore(call, stack)

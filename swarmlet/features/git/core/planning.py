@@ -317,7 +317,7 @@ class SourcePlanner:
             obstacle = f"there are {options.count_max} previews already: see --previews-max"
         elif parent not in self._state.stacks:
             obstacle = f"{parent} has not been deployed yet"
-        elif name not in self._state.clones and not is_data_source_unchanged(self._state, source):
+        elif not self._state.is_copy(name) and not is_data_source_unchanged(self._state, source):
             remedy = f"run 'swarmlet git connect {source.stack}' to copy that"
             obstacle = f"{parent} has been replaced by another stack: {remedy}"
         if self._consider(head, obstacle, needs_approval=needs_approval):
@@ -404,7 +404,7 @@ class SourcePlanner:
     def _find_obstacle(self, stack: StackName) -> str:
         """Return why a stack cannot be deployed now; empty if it can."""
         state = self._state
-        if stack in state.clones and stack not in state.stacks:
+        if state.is_copy(stack) and stack not in state.stacks:
             return "it is still being removed"
 
         # Stopped services hold a deploy back, except in a preview that is still at its first deployment: its services

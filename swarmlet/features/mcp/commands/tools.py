@@ -32,6 +32,7 @@ from swarmlet.features.mcp.commands.responses import format_response
 from swarmlet.features.projects.commands.dot_env import load_variables
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.features.stacks.endpoints import GET_STACK
+from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.redaction import SOUNDS_SECRET, label_variables
 
@@ -137,10 +138,10 @@ class Tools:
     async def _check_target(self, stack: str) -> None:
         """Raise `ToolError` unless this server may change the stack."""
         try:
-            is_clone = bool((await run_sync(partial(self._client.latest.call, GET_STACK, stack))).parent)
+            view = await run_sync(partial(self._client.latest.call, GET_STACK, stack))
         except SwarmletError as error:
             raise ToolError(format_response(str(error), ())) from error
-        if self._clones_only and not is_clone:
+        if self._clones_only and view.purpose is not ClonePurpose.PREVIEW:
             raise ToolError(f"{stack} is not a clone, and this server changes only clones: ask the user to deploy it")
 
     async def _run_exclusively(self, context: Context, stack: str, *arguments: str) -> str:

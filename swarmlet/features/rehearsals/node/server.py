@@ -79,7 +79,7 @@ class MeasurementServer:
     def _require_volume(self, name: str) -> Volume:
         state = self._consensus.replica.state
         stored = state.volumes.get(name)
-        if stored is None or stored.value.stack not in state.clones:
+        if stored is None or not state.is_copy(stored.value.stack):
             raise MeasurementFailed(f"{name} is not a volume of a clone")
         if stored.value.node != self._consensus.node_id:
             raise MeasurementFailed(f"{name} has moved to another node")

@@ -26,7 +26,8 @@ from swarmlet.api.service_views import service_view
 from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
 from swarmlet.features.stacks.removal import StackRemoval
-from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal
+from swarmlet.model.clone_purposes import find_reserved_purpose
+from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.stack_variables import GENERATED_BYTES
@@ -103,7 +104,7 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
     request = call.body
     changed = list[str]()
 
-    if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack):
+    if not re.fullmatch(NAME_PATTERN, stack) or find_reserved_purpose(stack):
         raise web.HTTPBadRequest(text="no stack can be deployed under this name: see 'swarmlet ls'")
 
     pasted = await asyncio.to_thread(parse_pasted_variables, request.env_file)
@@ -177,6 +178,7 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
         problem=describe_trouble(troubled) if troubled else "",
         deliveries=deliveries,
         parent=clone.value.parent if clone else "",
+        purpose=snapshot.state.purpose_of(name),
     )
 
 

@@ -6,8 +6,9 @@ from typing import NamedTuple
 
 from swarmlet.errors import escape_unprintable, quote_for_message
 from swarmlet.features.templates.core.catalogue import Template, TemplateRefused
+from swarmlet.model.clone_purposes import find_reserved_purpose
 from swarmlet.model.host_names import format_stack_label
-from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
+from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.observed import Liveness, ObservedNode
 from swarmlet.model.spec import StackSpec
@@ -29,7 +30,7 @@ class Findings(NamedTuple):
 
 def require_stack_name(stack: str) -> None:
     """Raise `TemplateRefused` unless a stack may have this name."""
-    if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack) or is_test_copy(stack):
+    if not re.fullmatch(NAME_PATTERN, stack) or find_reserved_purpose(stack):
         raise TemplateRefused(f"{quote_for_message(stack)} is reserved, or no stack's name: use a-z, 0-9 and -")
 
 

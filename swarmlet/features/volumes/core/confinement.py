@@ -1,4 +1,4 @@
-"""How much of a node the copies of stacks (clones and test restores) may use, and what users are told at a limit.
+"""How much of a node the clones of stacks, whatever their purpose, may use, and what users are told at a limit.
 
 Copies get a share of what production does not use. Their disk limits add up to less than the space above the level at
 which snapshots are dropped, so only production's own growth can reach that level. The copies are then deleted first.
@@ -49,7 +49,9 @@ def identify_copy(state: ClusterState, stack: str) -> str:
     """Return an id that tells a copy from earlier ones of its name, or an empty string for a production stack."""
     if not state.is_copy(stack):
         return ""
-    created_at = state.clones[stack].value.created_at if stack in state.clones else 0  # a test's name is unique
+    stored = state.clones.get(stack)
+    # A temporary clone has a unique name, and an older leader's test restore has no record.
+    created_at = stored.value.created_at if stored else 0
     return sha256(f"{stack} {created_at}".encode()).hexdigest()[:16]
 
 

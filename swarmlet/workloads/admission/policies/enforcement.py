@@ -15,7 +15,8 @@ from functools import cached_property
 from msgspec import Struct
 
 from swarmlet.model.backups import RESTORE_TESTS
-from swarmlet.model.ids import ServiceId, find_governing_stack, stack_of
+from swarmlet.model.clone_purposes import find_governing_stack
+from swarmlet.model.ids import ServiceId, stack_of
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import (
     CLUSTER_SCOPE,

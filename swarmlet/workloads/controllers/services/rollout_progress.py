@@ -22,9 +22,10 @@ from collections.abc import Collection, Iterable
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import FieldOf
-from swarmlet.model.ids import NodeId, ServiceId, is_rehearsal, service_id
+from swarmlet.model.ids import NodeId, ServiceId, service_id
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.revision_links import init_dependencies, is_init_service
@@ -506,7 +507,7 @@ class RolloutProgress(Struct):
 
     def _roll_back(self, target: Revision, reason: str) -> None:
         """Prepare the transaction that rolls the service back to `target`, or pause if that is unsafe or refused."""
-        if is_rehearsal(self.service.value.stack):
+        if self.view.state.purpose_of(self.service.value.stack) is ClonePurpose.REHEARSAL:
             self._pause(reason)  # the failed tasks stay, so that they can be examined
             return
         if self._may_be_restored():

@@ -499,8 +499,7 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     Its variables and keys last as long as its volumes, whose data may be useless without a generated password.
     """
     services = services_of_stack(state, stack)
-    is_clone = stack in state.clones  # a disposable copy of another stack
-    keeps_secrets = bool(state.volumes_of_stack(stack)) and not is_clone
+    keeps_secrets = bool(state.volumes_of_stack(stack)) and not state.is_copy(stack)
     prefixes = (GIT_SOURCES,) if keeps_secrets else (GIT_SOURCES, GIT_KEYS, STACK_VARIABLES)
     settings_keys = [prefix + stack for prefix in prefixes if stack in state.tables[prefix].objects]
     history = state.deployments.get(stack, {})
@@ -513,7 +512,7 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     deployment_keys = [stored.key for stored in history.values()]
     input_keys = [stored.key for stored in waiting_inputs.values()]
     operations += map(Delete, [*deployment_keys, *input_keys, STACKS + stack, *settings_keys])
-    if keeps_secrets and not state.is_copy(stack):
+    if keeps_secrets:
         operations += deployments.build_last_release(state, stack).operations
     operations += remember_removed_images(state, stack, [stored.value.spec for stored in services.values()])
 

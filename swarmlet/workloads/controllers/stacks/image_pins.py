@@ -25,7 +25,7 @@ def parse_followed_tag(state: ClusterState, service: ServiceSpec) -> ImageRefere
 
 def remember_removed_images(state: ClusterState, stack: StackName, services: Iterable[ServiceSpec]) -> list[Operation]:
     """Return the writes that let a removed stack return with the images that it ran last, also after a rollback."""
-    if stack in state.clones:  # a later clone of this name starts from its parent's images
+    if state.is_copy(stack):  # a later clone of this name starts from its parent's images
         pins = state.tables[IMAGE_PINS].objects.values()
         return [Delete(stored.key) for stored in pins if stored.value.stack == stack]
 

@@ -16,7 +16,7 @@ from swarmlet.features.backups.endpoints import LIST_VOLUME_BACKUPS
 from swarmlet.features.backups.schema import VolumeBackupsView
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.features.volumes.schema import VolumeView
-from swarmlet.model.ids import is_rehearsal, is_test_copy
+from swarmlet.model.clone_purposes import TEMPORARY_PURPOSES, find_reserved_purpose
 from swarmlet.model.quantities import format_name_list
 
 
@@ -148,7 +148,7 @@ def _fetch_views(client: ApiClient) -> tuple[Sequence[StackView], Sequence[Volum
 
 
 def _is_temporary(stack: str) -> bool:
-    return is_rehearsal(stack) or is_test_copy(stack)
+    return find_reserved_purpose(stack) in TEMPORARY_PURPOSES
 
 
 def _judge_volume(volume: VolumeView, backups: VolumeBackupsView | None) -> Part:
