@@ -27,8 +27,9 @@ from swarmlet.model.volumes import OperationStep
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_off_run
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
+from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import is_rolled_out, list_services
+from swarmlet.workloads.controllers.stacks.holds import HoldOwner, build_hold_release
 from swarmlet.workloads.controllers.volumes.data_nodes import node_name
 
 FAILED_KEPT_S = 900.0
@@ -160,7 +161,7 @@ def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanit
     if sanitizer_run := state.one_off_runs.get(one_off_id(service, run_name)):
         if sanitizer_run.value.state is RunState.SUCCEEDED:
             yield _build_step(inputs, stored, CloneStep.CREATED).merge(
-                build_hold_release(state, clone.name, inputs.now)
+                build_hold_release(state, clone.name, inputs.now, [HoldOwner.SANITIZER])
             )
         elif not sanitizer_run.value.state.is_active:
             error = f"its sanitizer did not succeed ({sanitizer_run.value.reason}): see 'swarmlet logs {service}'"

@@ -10,6 +10,7 @@ import pytest
 
 from swarmlet.features.backup_records.records import records_of
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
+from swarmlet.model.clones import CloneStep
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import NO_NODE, StackName, VolumeId
 from swarmlet.model.objects import Node, NodeStatus
@@ -193,3 +194,15 @@ async def test_external_secret_that_has_changed_since_the_data_needs_force(api: 
         status, text = await api.ask(TOKEN, line, json=NOW)
         assert (status, "earlier value of the secret password" in text) == ((409, True) if is_rotated else (200, False))
     await succeed(api, RESTORE, NOW | {"force": True})
+
+
+async def test_complete_clone_is_rolled_back_although_a_deployment_has_left_a_hold(api: GuardedApi) -> None:
+    consensus = api.agent.consensus
+    await succeed(api, RESTORE, NOW | {"name": "drill"})
+    completion = consensus.replica.state.clones["drill"].build_update(step=CloneStep.CREATED)
+    hold = consensus.replica.state.services["drill.web"].build_update(hold="waits")
+    assert (await consensus.submit(completion.merge(hold))).succeeded
+
+    await succeed(api, "POST /v1/stacks/drill/rollback", {"to": 1})
+
+    assert not consensus.replica.state.services["drill.web"].value.hold

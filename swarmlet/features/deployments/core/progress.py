@@ -42,8 +42,9 @@ from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, OperationKind, Oper
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import login_changes
-from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
+from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, list_services, refuse
+from swarmlet.workloads.controllers.stacks.holds import build_hold_release
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end, build_status
 from swarmlet.workloads.controllers.volumes.data_nodes import is_data_lost
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions

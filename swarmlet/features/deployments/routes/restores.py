@@ -22,7 +22,6 @@ from swarmlet.features.clones.requests import EarlierData
 from swarmlet.features.clones.stack_copies import SnapshotSource
 from swarmlet.features.deployments import endpoints
 from swarmlet.features.deployments.endpoints import RestorePointView, RestoreReply, RestoreRequest, TimelineQuery
-from swarmlet.features.deployments.routes.rollbacks import check_clone_is_complete
 from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
 from swarmlet.features.deployments.undo import losses, restores
 from swarmlet.features.deployments.undo.restores import ImportedStack, RestoreIntent
@@ -55,6 +54,7 @@ from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.stacks.holds import check_is_sanitized
 from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 from swarmlet.workloads.encryption.templates import ensure_state_key
@@ -165,7 +165,7 @@ class _Restore:
     def decide(self, snapshot: ClusterSnapshot) -> Decision[RestoreReply]:
         """Return what the request does in a state of the cluster. Raises `AdmissionError`."""
         inputs = snapshot.reconcile_input
-        check_clone_is_complete(inputs.state, self._stack)
+        check_is_sanitized(inputs.state, self._stack)
         point = self._resolve(snapshot)
         if isinstance(point, Deployment):
             self._call.declare_losses([])
@@ -216,7 +216,7 @@ class _Restore:
     def _choose_repository(self, snapshot: ClusterSnapshot) -> str:
         """Return the repository whose saved cluster states the request needs; empty if it needs none."""
         inputs = snapshot.reconcile_input
-        check_clone_is_complete(inputs.state, self._stack)
+        check_is_sanitized(inputs.state, self._stack)
         if restores.find_repeat(inputs, self._intent, self._request.id):
             return ""
         is_admin = self._call.principal.has_permission(Permission.ADMINISTER)

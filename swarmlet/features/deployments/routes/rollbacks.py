@@ -1,7 +1,5 @@
 """The route that returns the code of a stack, or of one service, to an earlier deployment."""
 
-from aiohttp import web
-
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
@@ -14,17 +12,16 @@ from swarmlet.features.deployments.undo import rollback_requests
 from swarmlet.features.deployments.undo.rollback import build_rollback
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, service_id
-from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_service
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import (
-    list_services,
     next_deployment_number,
     refuse,
     require_activated,
 )
+from swarmlet.workloads.controllers.stacks.holds import check_is_sanitized
 from swarmlet.workloads.memory.recall import require_accepted
 
 routes = Routes()
@@ -38,7 +35,7 @@ async def roll_back_stack(call: Call[StackRollbackRequest]) -> StackRollbackRepl
 
     def decide(snapshot: ClusterSnapshot) -> Decision[StackRollbackReply]:
         state = snapshot.state
-        check_clone_is_complete(state, stack)
+        check_is_sanitized(state, stack)
         if request.service:
             require_service(state, service_id(stack, request.service))
         repeat = rollback_requests.find_repeated_rollback(state, stack, request.service)
@@ -51,15 +48,6 @@ async def roll_back_stack(call: Call[StackRollbackRequest]) -> StackRollbackRepl
         return _decide_for_stack(call, snapshot.reconcile_input, stack)
 
     return await carry_out(call, decide)
-
-
-def check_clone_is_complete(state: ClusterState, stack: StackName) -> None:
-    """Refuse to release a clone's holds, which may be keeping unsanitized data from its clients."""
-    is_restoring = any(stored.value.is_restore for stored in state.deployments.get(stack, {}).values())
-    # The holds of a clone's own restore keep nothing from anyone.
-    is_held = not is_restoring and any(service.hold for service in list_services(state, stack))
-    if state.find_unsanitized_clone(stack) or (stack in state.clones and is_held):
-        raise web.HTTPConflict(text=f"the clone {stack} is not complete: see 'swarmlet preview ls'")
 
 
 def _decide_for_stack(

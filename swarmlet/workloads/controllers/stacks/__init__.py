@@ -1,1 +1,4 @@
-"""Stack and service commands as transactions, with diffs and dry runs."""
+"""Stack and service commands as transactions, with diffs and dry runs, a stack's history and its holds.
+
+Rollbacks and restores of a whole stack are in `features.deployments.undo`.
+"""

@@ -48,7 +48,7 @@ from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.services.upgraded_data import predates_conversion
-from swarmlet.workloads.controllers.stacks import deployments, lifecycle
+from swarmlet.workloads.controllers.stacks import deployments, holds, lifecycle
 from swarmlet.workloads.controllers.stacks.image_pins import remember_removed_images
 from swarmlet.workloads.controllers.stacks.snapshot_scope import select_snapshot_volumes
 from swarmlet.workloads.controllers.stacks.stopping import restart_rollout_deadlines
@@ -276,6 +276,9 @@ def admit_stack(
     `salt` is the random value for the revision hashes of services whose template is new (see `_with_salt`).
     Raises `AdmissionError`.
     """
+    # An activation sets all holds anew, and may add services that have none.
+    if spec.name in state.stacks:
+        holds.check_is_sanitized(state, StackName(spec.name))
     admission = admit_change(state, DesiredChange.for_stack_deploy(spec), initiator, context, now)
     feature_level = state.active_feature_level
 
@@ -332,18 +335,6 @@ def _delete_services(state: ClusterState, ids: Collection[ServiceId]) -> list[Op
     # A redeployed job starts fresh, as if it had never run.
     operations += [Delete(JOBS + id_) for id_ in ids if id_ in state.jobs]
     return operations
-
-
-def build_hold_release(state: ClusterState, stack: StackName, now: float) -> Transaction:
-    """Return the transaction that clears the holds of a stack's services, so that their tasks may start."""
-    releases: list[Transaction] = []
-    deadline_restarts: list[Transaction] = []
-    for stored in services_of_stack(state, stack).values():
-        if stored.value.hold:
-            releases.append(stored.build_update(hold="", stops_on_hold=False))
-            # The time on hold must not count against the rollout.
-            deadline_restarts += restart_rollout_deadlines(state, stored.value.id, now)
-    return merge_all(releases + deadline_restarts)
 
 
 def _select_awaited_services(

@@ -27,7 +27,7 @@ from swarmlet.workloads.controllers.dependencies import init_services, job_run_a
 from swarmlet.workloads.controllers.isolation import run_with_fault_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput, ReconcileResult
 from swarmlet.workloads.controllers.reconcile import reconcile
-from swarmlet.workloads.controllers.stacks.commands import build_hold_release
+from swarmlet.workloads.controllers.stacks.holds import HoldOwner, build_hold_release
 
 PASSES_MAX = 500
 """The most reconcile passes to simulate: about half of a one-by-one rollout of 1,000 tasks. More take too long."""
@@ -121,10 +121,10 @@ def simulate_deploy(
     dry_run = DryRun(before=state, after=state.copy())
     if transaction is not None:
         dry_run.apply(transaction)
-        # Services may be held back until a snapshot or restore has finished. Assume that it has, and let them start.
+        # Services may be held back until a snapshot, a restore or a sanitizer has finished. Assume that it has.
         stacks = {stack_of(service) for service in watched}
         for stack in stacks:
-            dry_run.apply(build_hold_release(dry_run.after, stack, now))
+            dry_run.apply(build_hold_release(dry_run.after, stack, now, list(HoldOwner)))
 
     horizon = now + HORIZON_S
     for pass_number in range(1, (passes_max or PASSES_MAX) + 1):
