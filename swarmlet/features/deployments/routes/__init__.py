@@ -1,1 +1,1 @@
-"""The routes that create, show, approve and cancel deployments."""
+"""The routes that create, show, approve and cancel deployments, and that roll back and restore stacks."""

@@ -9,6 +9,7 @@ from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.features.deployments.rollback_gate import gate_rollback
 from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
 from swarmlet.features.deployments.undo import rollback_requests
+from swarmlet.features.deployments.undo.losses import describe_git_pause
 from swarmlet.features.deployments.undo.rollback import build_rollback
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, service_id
@@ -95,7 +96,7 @@ def _decide_for_service(
         number=next_deployment_number(state, stack),
         to=target.number,
         summary=f"{stack}.{name} goes back to deployment {target.number}. The rest of {stack} stays as it is.",
-        notes=rollback_requests.describe_git_pause(state, stack),
+        notes=describe_git_pause(state, stack),
     )
     return _decide_with_risks(call, inputs, reply, transaction)
 

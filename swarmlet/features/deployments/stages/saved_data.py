@@ -1,6 +1,6 @@
 """Keep a `SavedData` record for as long as the snapshots of a deployment exist, however short its history is.
 
-A record that is missing or was deleted too early costs only the knowledge of the code: `timeline` still finds the
+A record that is missing or was deleted too early costs only the knowledge of the code: `undo.timeline` still finds the
 snapshots in the nodes' reports.
 """
 

@@ -8,6 +8,7 @@ from swarmlet.features.deployments.undo.traffic import Examination
 from swarmlet.features.volumes.losses import describe_replacement_loss, list_unlogged_losses
 from swarmlet.model.databases import DatabaseKind, identify_image
 from swarmlet.model.deployments import DeploymentStatus, RestorePointKind, RiskKind
+from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.objects import Service
@@ -148,6 +149,18 @@ def list_flaws(after: ClusterState, point: RestorePoint, examinations: Examinati
         text = _describe_recovery(after, service, point, examinations.get(service.id))
         if text and is_copied and not is_init_service(service.spec):
             yield Loss(kind=LossKind.WRITES, subject=service.id, text=text)
+
+
+def describe_git_pause(state: ClusterState, stack: StackName) -> list[str]:
+    """Say that a requested rollback or restore pauses the stack's deploys from Git, if it has those."""
+    if stack not in state.tables[GIT_SOURCES].objects:
+        return []
+    return [f"This pauses deploys from Git until 'swarmlet git resume {stack}'."]
+
+
+def list_git_losses(state: ClusterState, stack: StackName) -> list[Loss]:
+    """Return the pause of a stack's deploys from Git as a loss of a requested restore, if it has those."""
+    return [Loss(kind=LossKind.SETTING, subject=f"{stack} git", text=text) for text in describe_git_pause(state, stack)]
 
 
 def find_code_mismatch(inputs: ReconcileInput, point: RestorePoint) -> str:

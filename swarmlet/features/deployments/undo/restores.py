@@ -1,7 +1,7 @@
 """Plan the restore of a stack's data together with the deployment that ran on it. Raises `AdmissionError`.
 
 Snapshots, points in time and backups all take this one path. A restore in place is a deployment with the status
-`restoring`, which `progress` activates in the transaction that commits all its volumes.
+`restoring`, which `core.progress` activates in the transaction that commits all its volumes.
 """
 
 from collections import defaultdict
@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from swarmlet.features.backups.core.requests import build_restore_marks
 from swarmlet.features.deployments.undo import losses, rollback
-from swarmlet.features.deployments.undo.rollback_requests import describe_git_pause
 from swarmlet.features.deployments.undo.timeline import (
     RestorePoint,
     SavedHistory,
@@ -25,7 +24,7 @@ from swarmlet.features.volumes.core.requests import build_restore, new_volume
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.deployments import Deployment, DeploymentStatus, RestoreRecord, find_undone
 from swarmlet.model.ids import NO_NODE, NodeId, StackName
-from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.losses import Loss
 from swarmlet.model.objects import STACKS
 from swarmlet.model.quantities import format_name_list, format_time
 from swarmlet.model.revision_links import is_init_service
@@ -147,8 +146,8 @@ def plan_point_restore(
     uncovered = losses.find_uncovered_data(inputs, after, point)
     emptied_names = [volume.name for volume in uncovered.emptied]
     lost = list(losses.list_losses(inputs, after, point, uncovered, examinations or {}))
-    for text in describe_git_pause(state, stack) if author else ():
-        lost.append(Loss(kind=LossKind.SETTING, subject=f"{stack} git", text=text))
+    if author:
+        lost += losses.list_git_losses(state, stack)
     notes = list(deployment.notes)
     if deployment.rollback_to in find_undone(state.list_activated_deployments(stack)):
         notes.append(f"This returns to deployment {deployment.rollback_to}, which was undone.")

@@ -2,8 +2,8 @@
 
 from swarmlet.features.deployments.undo import rollback
 from swarmlet.features.deployments.undo.detached_data import find_detached_data
+from swarmlet.features.deployments.undo.losses import describe_git_pause
 from swarmlet.model.deployments import Deployment, find_undone
-from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -79,13 +79,6 @@ def build_service_rollback(inputs: ReconcileInput, target: Deployment, name: str
         )
     service_rollback = revision_history.roll_back_service(state, id_, max(numbers), inputs.now)
     return record_service_rollback(state, service_rollback, id_, author, inputs.now)
-
-
-def describe_git_pause(state: ClusterState, stack: StackName) -> list[str]:
-    """Say that a requested rollback or restore pauses the stack's deploys from Git, if it has those."""
-    if stack not in state.tables[GIT_SOURCES].objects:
-        return []
-    return [f"This pauses deploys from Git until 'swarmlet git resume {stack}'."]
 
 
 def changes_services(state: ClusterState, planned: Deployment) -> bool:
