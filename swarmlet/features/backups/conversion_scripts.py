@@ -13,7 +13,7 @@ that version 16 refuses, and would leave out the privileges on the schema `publi
 
 from itertools import pairwise
 
-from swarmlet.features.backups.dumps import Command
+from swarmlet.features.databases.interface import Command
 from swarmlet.model.databases import DatabaseConversion, list_command_arguments
 from swarmlet.model.spec import TaskTemplate
 

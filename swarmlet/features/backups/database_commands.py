@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.backups.calls import Database
-from swarmlet.features.backups.dumps import Command, Producer, Write
+from swarmlet.features.backups.dumps import Producer, Write
+from swarmlet.features.databases.interface import Command
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
 from swarmlet.features.volumes.confinement.containers import CopyContainers

@@ -9,10 +9,11 @@ A dump that swarmlet has chosen by itself first checks that it covers everything
 import secrets
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from swarmlet.features.backups.calls import Database
 from swarmlet.features.backups.core.methods import BackupFailed
+from swarmlet.features.databases.interface import Command
 from swarmlet.features.databases.scripts import FUNCTIONS, POSTGRES
 from swarmlet.model.backups import BackupMethod, BackupRun
 from swarmlet.model.ids import ServiceId, VolumeId
@@ -20,13 +21,6 @@ from swarmlet.model.ids import ServiceId, VolumeId
 Write = Callable[[bytes], Awaitable[None]]
 Producer = Callable[[Write], Awaitable[None]]
 """A function that passes a stream to a `Write` in chunks, and raises an error if the stream is incomplete."""
-
-
-class Command(NamedTuple):
-    """A command to run in a container."""
-
-    argv: tuple[str, ...]
-    environment: dict[str, str]
 
 
 class Containers(Protocol):

@@ -14,4 +14,4 @@ def _load() -> "AgentParts":
     return AgentParts()
 
 
-DATABASES = Feature(_load, public=("scripts",))
+DATABASES = Feature(_load, public=("interface", "locks", "scripts", "sql"))

@@ -22,6 +22,7 @@ from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.node_repository import FileCall, apply_file_call
 from swarmlet.features.backups.repositories import find_state, save_state
 from swarmlet.features.backups.restic import RESTIC_UID, RepositoryLocked, open_restic
+from swarmlet.features.databases.interface import Command
 from swarmlet.model.backups import BackupPolicy, BackupRun, RepositoryAccess
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.model.spec import TaskTemplate
@@ -34,7 +35,7 @@ RUN = BackupRun(id="run", started_at=0, volume_id="v", epoch=1, node="a", reposi
 ID = "ab" * 32
 
 
-async def run_locally(command: dumps.Command, write: dumps.Write, *, dropped_bytes: int = 0) -> None:
+async def run_locally(command: Command, write: dumps.Write, *, dropped_bytes: int = 0) -> None:
     process = await asyncio.create_subprocess_exec(*command.argv, stdout=subprocess.PIPE)
     output, _ = await process.communicate()
     await write(output[: len(output) - dropped_bytes])

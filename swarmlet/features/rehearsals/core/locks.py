@@ -7,17 +7,10 @@ Locks that follow each other count as one, unless an observation falls between t
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from swarmlet.features.databases.locks import HeldLock
 from swarmlet.features.rehearsals.core.profiles import TableLock
 
 TABLES_MAX = 10_000
-
-
-class HeldLock(NamedTuple):
-    """A table that cannot be written at the moment of an observation."""
-
-    database: str
-    table: str
-    blocks_reads: bool
 
 
 class LockTracker:

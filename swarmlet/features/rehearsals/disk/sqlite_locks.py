@@ -7,7 +7,8 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from swarmlet.features.rehearsals.core.locks import HeldLock, LockTracker
+from swarmlet.features.databases.locks import HeldLock
+from swarmlet.features.rehearsals.core.locks import LockTracker
 from swarmlet.features.rehearsals.core.profiles import TableLock
 from swarmlet.features.rehearsals.disk.tree import is_locked, read_head, unescape_path
 

@@ -13,13 +13,14 @@ from contextlib import aclosing
 from msgspec.structs import replace
 
 from swarmlet.errors import SwarmletError
+from swarmlet.features.databases.sql import ProfileFailed
 from swarmlet.features.rehearsals.calls import describe_failure
 from swarmlet.features.rehearsals.core.parts import split_profile
 from swarmlet.features.rehearsals.core.profiles import Engine, VolumeProfile
 from swarmlet.features.rehearsals.disk.messages import DataDirectory, ReadVolume, VolumePlan
 from swarmlet.features.rehearsals.node.access import VolumeAccess
 from swarmlet.features.rehearsals.servers.measuring import profile_server
-from swarmlet.features.rehearsals.servers.session import ProfileFailed, ServerNotRunning
+from swarmlet.features.rehearsals.servers.session import ServerNotRunning
 from swarmlet.model.volumes import Volume
 
 START_TIMEOUT_S = 300.0

@@ -7,13 +7,15 @@ from contextlib import aclosing
 from typing_extensions import override
 
 from swarmlet._util.channel import run_all
+from swarmlet.features.databases.locks import HeldLock
+from swarmlet.features.databases.sql import ProfileFailed
 from swarmlet.features.rehearsals.calls import STALL_TIMEOUT_S, LockReport, MeasurementFailed, WatchRequest
-from swarmlet.features.rehearsals.core.locks import HeldLock, LockTracker
+from swarmlet.features.rehearsals.core.locks import LockTracker
 from swarmlet.features.rehearsals.core.profiles import TableLock
 from swarmlet.features.rehearsals.disk.messages import DataDirectory, WatchSqlite
 from swarmlet.features.rehearsals.node.access import VolumeAccess
 from swarmlet.features.rehearsals.servers.measuring import watch_locks
-from swarmlet.features.rehearsals.servers.session import ProfileFailed, ServerNotRunning
+from swarmlet.features.rehearsals.servers.session import ServerNotRunning
 from swarmlet.model.volumes import Volume
 
 RECONNECT_S = 0.5

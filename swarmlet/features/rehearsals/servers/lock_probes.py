@@ -1,27 +1,13 @@
-"""The queries that tell which tables cannot be written at this moment.
+"""The queries that tell which tables cannot be written at this moment."""
 
-A clone has no traffic, so no session waits for a lock. The probes therefore look for the locks that a write would meet.
-Neither engine lists row locks cheaply. An UPDATE or DELETE is taken to lock its table once it has run for a while,
-which spares a backfill in small batches.
-"""
+from typing import NamedTuple
 
-import asyncio
-import re
-from typing import Annotated, NamedTuple
-
-from msgspec import Meta
-
-from swarmlet.features.rehearsals.core.locks import HeldLock
+from swarmlet.features.databases.locks import ROWS_MAX, STATEMENT_CHARACTERS_MAX, HeldLock, Name, find_written_table
+from swarmlet.features.databases.sql import TOO_LARGE, Client, ProfileFailed
 from swarmlet.features.rehearsals.servers import mysql, postgresql
-from swarmlet.features.rehearsals.servers.session import TOO_LARGE, ProfileFailed, Session
 
 NAMES_MAX = 100_000
-ROWS_MAX = 20_000
-STATEMENT_CHARACTERS_MAX = 1024
 PROBED_TABLES_MAX = 64
-COMMENT_PATTERN = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
-# In a text with several statements, any of them could be the slow one.
-WRITE_PATTERN = re.compile(r"(?:UPDATE|DELETE\s+FROM)\s+(?:ONLY\s+|IGNORE\s+)?([^\s;]++)[^;]*+;?", re.IGNORECASE)
 
 POSTGRESQL_NAMES = "SELECT oid, name FROM parts"
 # The ids below 16384 are the catalog's.
@@ -45,8 +31,6 @@ MYSQL_TIMEOUT_CODES = ("1205", "3024")
 MYSQL_RACE_CODES = ("1049", "1146", "1213", "1412")
 """The table was dropped or rebuilt during a probe, or the probe gave way to the migration."""
 
-Name = Annotated[str, Meta(max_length=512)]
-
 
 class _LockRow(NamedTuple):
     database: Name
@@ -62,33 +46,33 @@ class PostgresqlProbe:
     Other sessions do not see a migration's open transaction, so a table that it drops or renames keeps its name here.
     """
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    def __init__(self, client: Client) -> None:
+        self._client = client
         self._names: dict[tuple[str, int], str] = {}
         self._is_blocking: dict[_LockRow, bool] = {}
         """The locks of the last observation, without their statements."""
 
     async def prepare(self) -> None:
         """Learn the names that the tables have before the migration."""
-        for database in await postgresql.list_databases(self._session):
+        for database in await postgresql.list_databases(self._client):
             await self._load_names(database.name)
 
     async def observe(self) -> list[HeldLock]:
         """Return the tables that cannot be written."""
-        rows = await self._session.query(postgresql.build_statement(POSTGRESQL_LOCKS), _LockRow, ROWS_MAX)
+        rows = await self._client.query(postgresql.build_statement(POSTGRESQL_LOCKS), _LockRow, ROWS_MAX)
         previous = self._is_blocking
         self._is_blocking = {}
         outdated_databases = set()
         locks = []
         for row in rows:
-            await asyncio.sleep(0)  # matching thousands of statements at once would stall the event loop
+            await self._client.pause()  # matching thousands of statements at once would stall the event loop
             lock = row._replace(slow_statement="")
             name = self._names.get((row.database, row.relation))
             is_blocking = row.mode != "RowExclusiveLock" or previous.get(lock, False)
             if name is None:
                 if lock not in previous:
                     outdated_databases.add(row.database)
-            elif is_blocking or _find_written_table(row.slow_statement)[-1] == name.lower().split(".")[-1]:
+            elif is_blocking or find_written_table(row.slow_statement)[-1] == name.lower().split(".")[-1]:
                 # Row locks outlast their statement, until the transaction ends.
                 is_blocking = True
                 locks.append(HeldLock(row.database, name, row.mode == "AccessExclusiveLock"))
@@ -98,35 +82,35 @@ class PostgresqlProbe:
         return locks
 
     async def _load_names(self, database: str) -> None:
-        await postgresql.connect(self._session, database)
+        await postgresql.connect(self._client, database)
         statement = postgresql.build_statement(postgresql.WITH_TABLES + POSTGRESQL_NAMES)
-        for relation, name in await self._session.query(statement, tuple[int, Name]):
+        for relation, name in await self._client.query(statement, tuple[int, Name]):
             self._names.setdefault((database, relation), name)
         if len(self._names) > NAMES_MAX:
             raise ProfileFailed(TOO_LARGE)
         # A connection that stayed would keep a migration from dropping, renaming or copying the database.
-        await postgresql.connect(self._session, "")
+        await postgresql.connect(self._client, "")
         # Each statement has the encoding of its own database, so a conversion could fail.
-        await self._session.request("SET client_encoding = SQL_ASCII;")
+        await self._client.request("SET client_encoding = SQL_ASCII;")
 
 
 class MysqlProbe:
     """A prober of the tables that are in use. It asks for the table lock of a write, but locks and changes no row."""
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    def __init__(self, client: Client) -> None:
+        self._client = client
 
     async def prepare(self) -> None:
         """Keep the session from waiting for locks."""
-        await self._session.request(mysql.SETTINGS + "SET lock_wait_timeout = 0;")
+        await self._client.request(mysql.SETTINGS + "SET lock_wait_timeout = 0;")
 
     async def observe(self) -> list[HeldLock]:
         """Return the tables that cannot be written."""
-        busy_tables = await self._session.query(MYSQL_BUSY_TABLES, tuple[Name, Name, int, int], ROWS_MAX)
-        statements = await self._session.query(MYSQL_SLOW_STATEMENTS, tuple[str, str], PROBED_TABLES_MAX)
+        busy_tables = await self._client.query(MYSQL_BUSY_TABLES, tuple[Name, Name, int, int], ROWS_MAX)
+        statements = await self._client.query(MYSQL_SLOW_STATEMENTS, tuple[str, str], PROBED_TABLES_MAX)
         written_tables = []
         for default_database, statement in statements:
-            path = [default_database.lower(), *_find_written_table(statement)]
+            path = [default_database.lower(), *find_written_table(statement)]
             written_tables.append(path[-2:])
 
         locks = []
@@ -138,19 +122,11 @@ class MysqlProbe:
                 locks.append(HeldLock(database, table, blocks_reads=False))
 
         # The client carries on after errors, so a failed query would look like an absence of locks.
-        code = self._session.error_code
+        code = self._client.error_code
         if code and code not in MYSQL_TIMEOUT_CODES + MYSQL_RACE_CODES:
             raise ProfileFailed(f"A query for locks failed with the database's error {code}. See the database's log.")
         return locks
 
     async def _is_blocked(self, select: str) -> bool:
-        errors = await self._session.query(f"{select}; SHOW ERRORS;", tuple[str, str, str], ROWS_MAX)
+        errors = await self._client.query(f"{select}; SHOW ERRORS;", tuple[str, str, str], ROWS_MAX)
         return any(code in MYSQL_TIMEOUT_CODES for _, code, _ in errors)
-
-
-def _find_written_table(statement: str) -> list[str]:
-    """Return the lowercase parts of the table's name in an UPDATE or a DELETE, or else one empty part."""
-    code = COMMENT_PATTERN.sub(" ", statement[:STATEMENT_CHARACTERS_MAX]).strip()
-    match = WRITE_PATTERN.fullmatch(code)
-    name = match[1].lower() if match else ""
-    return [part.strip('"`') for part in name.split(".")]

@@ -4,19 +4,7 @@ A script first prints a `Greeting` and the id of the user who owns the directory
 variables of the common images, and then the logins that need none.
 """
 
-from enum import StrEnum
-
 from swarmlet.features.databases.scripts import FUNCTIONS
-
-
-class Greeting(StrEnum):
-    """The outcome of a login."""
-
-    READY = "ready"
-    ABSENT = "absent"
-    NO_CLIENT = "no-client"
-    DENIED = "denied"
-
 
 # `give_up` stays until its input ends, because Podman can drop the last output of a program that exits.
 # `find_client PID NAME...` sets `client`. It looks beside the server first, since that need not be on the PATH.

@@ -3,12 +3,13 @@
 import asyncio
 from collections.abc import Sequence
 
+from swarmlet.features.databases.sql import ProfileFailed
 from swarmlet.features.rehearsals.core.locks import LockTracker
 from swarmlet.features.rehearsals.core.profiles import DatabaseProfile, Engine, TablePlan
 from swarmlet.features.rehearsals.servers import logins
 from swarmlet.features.rehearsals.servers.lock_probes import MysqlProbe, PostgresqlProbe
 from swarmlet.features.rehearsals.servers.profiling import ServerProfiler
-from swarmlet.features.rehearsals.servers.session import ClientExited, Execute, ProfileFailed, Session, run_client
+from swarmlet.features.rehearsals.servers.session import ClientExited, Execute, Session, run_client
 
 PROFILE_TIMEOUT_S = 600.0
 OBSERVATION_TIMEOUT_S = 120.0

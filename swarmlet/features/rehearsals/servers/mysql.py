@@ -6,22 +6,12 @@ CRC32 is the only fast hash, but it is linear: similar keys would crowd into som
 could cancel out in their sum. A second CRC32, of the first one's decimal digits, removes that structure.
 """
 
-import asyncio
 import re
 import zlib
 from collections.abc import Sequence
+from functools import partial
 
-from swarmlet.features.rehearsals.core.profiles import SAMPLE_VALUE_CHARACTERS_MAX
-from swarmlet.features.rehearsals.servers.catalog import (
-    ColumnRow,
-    ConstraintRow,
-    DatabaseRow,
-    Table,
-    TableRow,
-    ValueSql,
-    assemble_tables,
-)
-from swarmlet.features.rehearsals.servers.session import Session
+from swarmlet.features.databases.sql import Catalog, Client, ColumnRow, ConstraintRow, DatabaseRow, TableRow, ValueSql
 
 EMPTY_HASH = zlib.crc32(b"0")
 QUOTED_NAME_PATTERN = re.compile(r"`((?:[^`]|``){1,64})`")
@@ -84,21 +74,21 @@ SELECT '', '', '', '', '' FROM DUAL WHERE 0
 """
 
 
-async def list_databases(session: Session) -> list[DatabaseRow]:
+async def list_databases(client: Client) -> list[DatabaseRow]:
     """Return the databases that may hold an application's data."""
-    return await session.query(SETTINGS + DATABASES, DatabaseRow)
+    return await client.query(SETTINGS + DATABASES, DatabaseRow)
 
 
-async def open_database(session: Session, database: str) -> list[Table]:
-    """Begin to read a snapshot of a database, and return its tables. Only InnoDB's tables have snapshots."""
+async def open_database(client: Client, database: str) -> Catalog:
+    """Begin to read a snapshot of a database, and return its catalog. Only InnoDB's tables have snapshots."""
     literal = f"_utf8 x'{database.encode().hex()}'"
-    await session.request("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY;")
-    tables = await session.query(TABLES.format(database=literal), TableRow)
-    columns = await session.query(COLUMNS.format(database=literal), ColumnRow)
+    await client.request("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY;")
+    tables = await client.query(TABLES.format(database=literal), TableRow)
+    columns = await client.query(COLUMNS.format(database=literal), ColumnRow)
     statements = INDEXES + FOREIGN_KEYS + DELETE_RULES + CHECKS
-    constraints = await session.query(statements.format(database=literal), ConstraintRow)
-    constraints += await asyncio.to_thread(_list_checked_columns, constraints)
-    return await asyncio.to_thread(assemble_tables, tables, columns, constraints)
+    constraints = await client.query(statements.format(database=literal), ConstraintRow)
+    constraints += await client.compute(partial(_list_checked_columns, constraints))
+    return Catalog(tables, columns, constraints)
 
 
 def build_statement(select: str) -> str:
@@ -106,14 +96,14 @@ def build_statement(select: str) -> str:
     return f"{select};"
 
 
-def build_value(column: ColumnRow) -> ValueSql:
+def build_value(column: ColumnRow, characters_max: int) -> ValueSql:
     """Return the expressions that read a column."""
     name = quote_name(column.name)
     value = f"({name} + 0)" if column.storage == "bits" else name
     text = f"CONVERT({value} USING utf8mb4)"
     if column.storage == "binary":
         # The bytes themselves are hashed, since a function's result is NULL if it exceeds `max_allowed_packet`.
-        text = f"LOWER(HEX(LEFT({name}, {SAMPLE_VALUE_CHARACTERS_MAX})))"
+        text = f"LOWER(HEX(LEFT({name}, {characters_max})))"
     elif column.storage == "other":
         value = text
     presence = name if column.storage == "scalar" else f"IF(LENGTH({name}), 1, NULL)"

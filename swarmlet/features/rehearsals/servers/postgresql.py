@@ -1,19 +1,9 @@
 """The `Dialect` of PostgreSQL 11 and later."""
 
-import asyncio
 from collections.abc import Sequence
 from urllib.parse import quote
 
-from swarmlet.features.rehearsals.servers.catalog import (
-    ColumnRow,
-    ConstraintRow,
-    DatabaseRow,
-    Table,
-    TableRow,
-    ValueSql,
-    assemble_tables,
-)
-from swarmlet.features.rehearsals.servers.session import Session
+from swarmlet.features.databases.sql import Catalog, Client, ColumnRow, ConstraintRow, DatabaseRow, TableRow, ValueSql
 
 # The join skips the settings that a version lacks. SQL_ASCII databases may hold text that cannot be sent as UTF-8.
 # The planner expects as many buckets as keys, so it would sort the rows, and count them in one process.
@@ -75,25 +65,25 @@ LEFT JOIN pg_attribute ON attrelid = relation AND attnum = number ORDER BY id, p
 """
 
 
-async def connect(session: Session, database: str) -> None:
+async def connect(client: Client, database: str) -> None:
     """Switch to a database, or with an empty name to that of the login."""
-    await session.request(f"\\connect postgresql:///{quote(database, safe='')}\n{SETTINGS}")
+    await client.request(f"\\connect postgresql:///{quote(database, safe='')}\n{SETTINGS}")
 
 
-async def list_databases(session: Session) -> list[DatabaseRow]:
+async def list_databases(client: Client) -> list[DatabaseRow]:
     """Return the databases that may hold an application's data."""
     select = f"SELECT datname, pg_database_size(oid) FROM pg_database WHERE {IS_USER_DATABASE}"  # nosec # constants
-    return await session.query(build_statement(select), DatabaseRow)
+    return await client.query(build_statement(select), DatabaseRow)
 
 
-async def open_database(session: Session, database: str) -> list[Table]:
-    """Begin to read a snapshot of a database, and return its tables."""
-    await connect(session, database)
-    await session.request("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;")
-    tables = await session.query(build_statement(WITH_TABLES + TABLES), TableRow)
-    columns = await session.query(build_statement(WITH_TABLES + COLUMNS), ColumnRow)
-    constraints = await session.query(build_statement(WITH_TABLES + CONSTRAINTS), ConstraintRow)
-    return await asyncio.to_thread(assemble_tables, tables, columns, constraints)
+async def open_database(client: Client, database: str) -> Catalog:
+    """Begin to read a snapshot of a database, and return its catalog."""
+    await connect(client, database)
+    await client.request("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;")
+    tables = await client.query(build_statement(WITH_TABLES + TABLES), TableRow)
+    columns = await client.query(build_statement(WITH_TABLES + COLUMNS), ColumnRow)
+    constraints = await client.query(build_statement(WITH_TABLES + CONSTRAINTS), ConstraintRow)
+    return Catalog(tables, columns, constraints)
 
 
 def build_statement(select: str) -> str:
@@ -101,7 +91,7 @@ def build_statement(select: str) -> str:
     return f"COPY ({select}) TO STDOUT;"
 
 
-def build_value(column: ColumnRow) -> ValueSql:
+def build_value(column: ColumnRow, characters_max: int) -> ValueSql:
     """Return the expressions that read a column."""
     name = '"' + column.name.replace('"', '""') + '"'
     if column.storage == "binary":

@@ -11,6 +11,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from swarmlet.features.databases.sql import TOO_LARGE, ColumnRow, Count, Dialect, ProfileFailed, ValueSql
 from swarmlet.features.rehearsals.core.profiles import (
     KEY_BUCKET_COUNT,
     SAMPLE_ROWS_MAX,
@@ -31,8 +32,8 @@ from swarmlet.features.rehearsals.core.sampling import (
     plan_tables,
 )
 from swarmlet.features.rehearsals.servers import mysql, postgresql
-from swarmlet.features.rehearsals.servers.catalog import Count, Dialect, Table
-from swarmlet.features.rehearsals.servers.session import MALFORMED, TOO_LARGE, ProfileFailed, Session, parse_rows
+from swarmlet.features.rehearsals.servers.catalog import Table, assemble_tables
+from swarmlet.features.rehearsals.servers.session import MALFORMED, Session, parse_rows
 
 DATABASES_MAX = 1000
 TABLES_MAX = 5000
@@ -75,7 +76,8 @@ class ServerProfiler:
         return sorted(profiles, key=lambda profile: profile.name)
 
     async def _profile_database(self, database: str, sample_bytes: int) -> tuple[TableProfile, ...]:
-        tables = await self._dialect.open_database(self._session, database)
+        catalog = await self._dialect.open_database(self._session, database)
+        tables = await asyncio.to_thread(assemble_tables, catalog)
         self._table_count += len(tables)
         is_too_wide = any(len(table.columns) > TABLE_COLUMNS_MAX for table in tables)
         if is_too_wide or self._table_count > TABLES_MAX or self._session.received_bytes > RECEIVED_BYTES_MAX:
@@ -134,7 +136,7 @@ class ServerProfiler:
         totals = {}
         for start in range(0, len(columns), TOTALS_COLUMNS_MAX):
             batch = columns[start : start + TOTALS_COLUMNS_MAX]
-            values = map(self._dialect.build_value, batch)
+            values = map(self._build_value, batch)
             fields = ", ".join(f"COUNT({value.presence}), COALESCE(SUM({value.hash}), 0)" for value in values)
             select = f"SELECT {fields} FROM {table.source}"  # nosec
             rows = await self._session.query(self._dialect.build_statement(select), list[Total])
@@ -148,7 +150,7 @@ class ServerProfiler:
         """Return a table's sample, and whether it is cut."""
         # A table may have no columns, so a constant comes first. "=" tells a value from NULL, which MySQL does not.
         fields = ["1"]
-        for value in map(self._dialect.build_value, table.columns.values()):
+        for value in map(self._build_value, table.columns.values()):
             fields.append(
                 f"CASE WHEN {value.text} IS NULL THEN '' "
                 f"WHEN CHAR_LENGTH({value.text}) <= {SAMPLE_VALUE_CHARACTERS_MAX} THEN CONCAT('=', {value.text}) "
@@ -162,10 +164,13 @@ class ServerProfiler:
         rows = await asyncio.to_thread(_parse_sample, answer.output, len(table.columns))
         return tuple(rows[:SAMPLE_ROWS_MAX]), answer.is_cut or len(rows) > SAMPLE_ROWS_MAX
 
+    def _build_value(self, column: ColumnRow) -> ValueSql:
+        return self._dialect.build_value(column, SAMPLE_VALUE_CHARACTERS_MAX)
+
     def _build_key_hash(self, table: Table, key: tuple[str, ...]) -> str:
         hashes = []
         for name in key:
-            value = self._dialect.build_value(table.columns[name])
+            value = self._build_value(table.columns[name])
             hashes.append(f"COALESCE({value.hash}, 1)")
         return hashes[0] if len(hashes) == 1 else self._dialect.combine_hashes(hashes)
 

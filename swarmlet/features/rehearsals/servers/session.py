@@ -15,7 +15,7 @@ import msgspec
 
 from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.errors import SwarmletError
-from swarmlet.features.rehearsals.servers.logins import Greeting
+from swarmlet.features.databases.sql import TOO_LARGE, Greeting, ProfileFailed
 from swarmlet.node.exec.frames import FrameType, SessionFrame
 from swarmlet.node.exec.requests import ExecRequest
 
@@ -36,7 +36,6 @@ DENIED = (
     "in POSTGRES_USER and POSTGRES_PASSWORD or in MYSQL_ROOT_PASSWORD."
 )
 MALFORMED = "The database's client gave an unexpected answer. Check the client's configuration files in the image."
-TOO_LARGE = "The database server has too many tables or columns to compare. Check this release's migrations by hand."
 
 T = TypeVar("T")
 Execute = Callable[[ExecRequest, Channel], Awaitable[int]]
@@ -45,10 +44,6 @@ Execute = Callable[[ExecRequest, Channel], Awaitable[int]]
 
 class ServerNotRunning(SwarmletError):
     """The container runs no server on the data directory, or none that accepts connections yet."""
-
-
-class ProfileFailed(SwarmletError):
-    """A server could not be measured. The message gives the cause and the remedy, and quotes no data."""
 
 
 class ClientExited(ProfileFailed):
@@ -68,7 +63,7 @@ class Answer(NamedTuple):
 
 
 class Session:
-    """The `Channel` of a client's exec session. Its callers set the deadlines."""
+    """The `Channel` of a client's exec session, which an engine uses as a `Client`. Its callers set the deadlines."""
 
     def __init__(self) -> None:
         self.received_bytes = 0
@@ -91,6 +86,14 @@ class Session:
         if len(answer.output) <= INLINE_PARSE_BYTES_MAX:
             return parse_rows(answer.output, row_type, rows_max)
         return await asyncio.to_thread(parse_rows, answer.output, row_type, rows_max)
+
+    async def compute(self, function: Callable[[], T]) -> T:
+        """Call a slow function without stalling the event loop."""
+        return await asyncio.to_thread(function)
+
+    async def pause(self) -> None:
+        """Let other tasks run."""
+        await asyncio.sleep(0)
 
     async def read_until(self, end: bytes, size_bytes_max: int) -> Answer:
         """Return the output before `end`, without the lines that exceed the limit."""

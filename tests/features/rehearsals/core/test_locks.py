@@ -1,4 +1,5 @@
-from swarmlet.features.rehearsals.core.locks import HeldLock, LockTracker
+from swarmlet.features.databases.locks import HeldLock
+from swarmlet.features.rehearsals.core.locks import LockTracker
 from swarmlet.features.rehearsals.core.profiles import TableLock
 
 UNWRITABLE = HeldLock("app", "t", blocks_reads=False)

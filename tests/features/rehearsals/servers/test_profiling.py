@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from lab.database_servers import DatabaseServer, start_server
+from swarmlet.features.databases.sql import Greeting, ProfileFailed
 from swarmlet.features.rehearsals.core.profiles import (
     SAMPLE_ROWS_MAX,
     ConstraintKind,
@@ -18,7 +19,7 @@ from swarmlet.features.rehearsals.core.profiles import (
     TableProfile,
 )
 from swarmlet.features.rehearsals.servers import logins, profiling
-from swarmlet.features.rehearsals.servers.session import ProfileFailed, ServerNotRunning
+from swarmlet.features.rehearsals.servers.session import ServerNotRunning
 
 pytestmark = pytest.mark.root
 
@@ -235,4 +236,4 @@ def test_a_server_that_has_exited_is_not_running(tmp_path: Path) -> None:
         os.waitid(os.P_PID, zombie.pid, os.WEXITED | os.WNOWAIT)
         command = ("sh", "-c", logins.MYSQL, "swarmlet", tmp_path)
         login = subprocess.run(command, input="", capture_output=True, text=True, timeout=60, check=False)
-    assert login.stdout.startswith(logins.Greeting.ABSENT)
+    assert login.stdout.startswith(Greeting.ABSENT)
