@@ -5,10 +5,10 @@ No container sees the volume's own files. Everything happens in the operation's 
 
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
-from swarmlet.features.backups import conversion_scripts as scripts
 from swarmlet.features.backups.calls import CONVERSION_RPC, Database, GrantRequest
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.database_commands import DatabaseCommands
+from swarmlet.features.databases.engines.postgresql import conversion as scripts
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.volumes import VolumeOperation
 

@@ -3,11 +3,11 @@
 import asyncio
 from collections.abc import Sequence
 
+from swarmlet.features.databases.engines import logins
+from swarmlet.features.databases.engines.lock_probes import MysqlProbe, PostgresqlProbe
 from swarmlet.features.databases.sql import ProfileFailed
 from swarmlet.features.rehearsals.core.locks import LockTracker
 from swarmlet.features.rehearsals.core.profiles import DatabaseProfile, Engine, TablePlan
-from swarmlet.features.rehearsals.servers import logins
-from swarmlet.features.rehearsals.servers.lock_probes import MysqlProbe, PostgresqlProbe
 from swarmlet.features.rehearsals.servers.profiling import ServerProfiler
 from swarmlet.features.rehearsals.servers.session import ClientExited, Execute, Session, run_client
 

@@ -11,6 +11,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from swarmlet.features.databases.engines import mysql
+from swarmlet.features.databases.engines.postgresql import dialect as postgresql
 from swarmlet.features.databases.sql import TOO_LARGE, ColumnRow, Count, Dialect, ProfileFailed, ValueSql
 from swarmlet.features.rehearsals.core.profiles import (
     KEY_BUCKET_COUNT,
@@ -31,7 +33,6 @@ from swarmlet.features.rehearsals.core.sampling import (
     choose_key,
     plan_tables,
 )
-from swarmlet.features.rehearsals.servers import mysql, postgresql
 from swarmlet.features.rehearsals.servers.catalog import Table, assemble_tables
 from swarmlet.features.rehearsals.servers.session import MALFORMED, Session, parse_rows
 

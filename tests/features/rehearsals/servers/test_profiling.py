@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from lab.database_servers import DatabaseServer, start_server
+from swarmlet.features.databases.engines import logins
 from swarmlet.features.databases.sql import Greeting, ProfileFailed
 from swarmlet.features.rehearsals.core.profiles import (
     SAMPLE_ROWS_MAX,
@@ -18,7 +19,7 @@ from swarmlet.features.rehearsals.core.profiles import (
     Engine,
     TableProfile,
 )
-from swarmlet.features.rehearsals.servers import logins, profiling
+from swarmlet.features.rehearsals.servers import profiling
 from swarmlet.features.rehearsals.servers.session import ServerNotRunning
 
 pytestmark = pytest.mark.root

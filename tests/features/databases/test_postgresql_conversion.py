@@ -12,7 +12,7 @@ import pytest
 from lab import conda_tools
 from lab.database_servers import AS_NOBODY
 from lab.workspace import Workspace
-from swarmlet.features.backups import conversion_scripts as scripts
+from swarmlet.features.databases.engines.postgresql import conversion as scripts
 from swarmlet.model.databases import DatabaseConversion, DatabaseLayout
 from swarmlet.model.spec import TaskTemplate
 

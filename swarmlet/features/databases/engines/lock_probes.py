@@ -2,9 +2,10 @@
 
 from typing import NamedTuple
 
+from swarmlet.features.databases.engines import mysql
+from swarmlet.features.databases.engines.postgresql import dialect as postgresql
 from swarmlet.features.databases.locks import ROWS_MAX, STATEMENT_CHARACTERS_MAX, HeldLock, Name, find_written_table
 from swarmlet.features.databases.sql import TOO_LARGE, Client, ProfileFailed
-from swarmlet.features.rehearsals.servers import mysql, postgresql
 
 NAMES_MAX = 100_000
 PROBED_TABLES_MAX = 64
