@@ -1,4 +1,7 @@
-"""Recognizes database services, so that swarmlet can flush and dump them, and warn if their data is unprotected."""
+"""Recognizes database services, so that swarmlet can flush and dump them, and warn if their data is unprotected.
+
+`features/databases` has the scripts and the SQL of each kind.
+"""
 
 import re
 import shlex

@@ -1,6 +1,7 @@
-"""A node's side of a conversion: it turns a copy of a PostgreSQL volume into the data of a later major version.
+"""A node's side of a conversion: it runs the containers that turn a database's files into those of a later version.
 
 No container sees the volume's own files. Everything happens in the operation's incoming copy, which a failure discards.
+`features/databases/engines/postgresql/conversion.py` has the scripts.
 """
 
 from swarmlet.cluster.raft.consensus import Consensus
@@ -8,7 +9,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.backups.calls import CONVERSION_RPC, Database, GrantRequest
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.database_commands import DatabaseCommands
-from swarmlet.features.databases.engines.postgresql import conversion as scripts
+from swarmlet.features.databases.table import get_conversion
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.volumes import VolumeOperation
 
@@ -21,23 +22,20 @@ async def convert_volume(
     """Fill the incoming copy of an operation whose tasks have stopped. Raises `SwarmletError`."""
     (ref,) = operation.volumes
     grant = await consensus.leader_calls.call(CONVERSION_RPC, GrantRequest(ref.name))
-    conversion = grant.conversion
-    start_old = scripts.build_command(scripts.START_OLD, conversion, grant.old.template)
-    load = scripts.build_command(scripts.LOAD, conversion, grant.new.template)
-    install = scripts.build_command(scripts.INSTALL, conversion, grant.new.template)
-    await_start = scripts.build_command(scripts.AWAIT_START, conversion, grant.new.template)
+    _, conversion = get_conversion()
+    commands = conversion.build_commands(grant.conversion, grant.old.template, grant.new.template)
 
     async with store.modify_copy(ref, operation.id) as directory:
         async with containers.open_container(_without_server(grant.new), directory) as new:
             async with containers.open_container(_without_server(grant.old), directory) as old:
-                await old.run("dump", start_old)
-                await new.run("load", load)
-            await new.run("install", install)
+                await old.run("dump", commands.start_old)
+                await new.run("load", commands.load)
+            await new.run("install", commands.install)
 
         # Only the service's own entry point and command show that it will find the data.
         try:
             async with containers.open_container(grant.new, directory) as service:
-                await service.run("start", await_start)
+                await service.run("start", commands.await_start)
         except SwarmletError as error:
             raise BackupFailed(f"the service does not start on the converted data: {error}") from error
 

@@ -10,9 +10,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec import Struct
 
 from swarmlet.features.backup_records.records import record_of, records_of
+from swarmlet.features.databases.table import has_unlogged_tables
 from swarmlet.features.volumes.snapshots.lifetimes import find_undo_names
 from swarmlet.model.backups import BACKUP_REPOSITORIES, BACKUP_SNAPSHOT_PREFIX, VOLUME_BACKUPS, Backup, VolumeBackups
-from swarmlet.model.databases import DatabaseKind, identify_image
+from swarmlet.model.databases import identify_image
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import NO_NODE, NodeId, StackName
 from swarmlet.model.losses import Loss, LossKind
@@ -130,7 +131,7 @@ def list_unlogged_losses(state: ClusterState, counts: Mapping[str, int | None]) 
         services = usage.services_of(state.volumes[name].value) if name in state.volumes else ()
         if count:
             finding = "has rows in unlogged tables"
-        elif count is None and any(map(_is_postgres, services)):
+        elif count is None and any(map(_may_have_unlogged_tables, services)):
             finding = "could not be examined for unlogged tables"
         else:
             continue
@@ -138,8 +139,8 @@ def list_unlogged_losses(state: ClusterState, counts: Mapping[str, int | None]) 
         yield Loss(kind=LossKind.WRITES, subject=f"the unlogged tables in {name}", text=text, is_only_copy=True)
 
 
-def _is_postgres(service: Service) -> bool:
-    return identify_image(service.spec.template.image) is DatabaseKind.POSTGRES
+def _may_have_unlogged_tables(service: Service) -> bool:
+    return has_unlogged_tables(identify_image(service.spec.template.image))
 
 
 def find_lost_writes_start(observed: ObservedState, volume: Volume, failover: VolumeOperation) -> float | None:

@@ -11,7 +11,9 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from swarmlet.errors import SwarmletError, escape_unprintable
-from swarmlet.features.databases import scripts
+from swarmlet.features.databases.interface import NOT_YET
+from swarmlet.features.databases.scripts import build_argv
+from swarmlet.features.databases.table import find_flush_script, find_start_script
 from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.freezing import Freezer, Work
 from swarmlet.model.databases import DatabaseKind, identify_program, identify_server
@@ -129,7 +131,7 @@ class VolumeWriters:
     async def _flush(self, runner: TaskRunner, task: Task, container: ContainerId) -> str:
         """Flush a container if it runs a known database. Return the reason for a failure, or ""."""
         try:
-            script = scripts.FLUSH.get(await self._identify(runner, task, container))
+            script = find_flush_script(await self._identify(runner, task, container))
             result = await self._run_script(runner, task, container, script, FLUSH_TIMEOUT_S) if script else None
         except SwarmletError as error:
             return str(error)
@@ -143,11 +145,11 @@ class VolumeWriters:
         if time.monotonic() - runner.task_state.run.started_at > FIRST_START_MAX_S:
             return True
         try:
-            script = scripts.HAS_STARTED.get(await self._identify(runner, task, container))
+            script = find_start_script(await self._identify(runner, task, container))
             result = await self._run_script(runner, task, container, script, CHECK_TIMEOUT_S) if script else None
         except SwarmletError:
             return False  # the check could not run, so the caller asks again later
-        return result is None or result.exit_code != scripts.NOT_YET
+        return result is None or result.exit_code != NOT_YET
 
     async def _identify(self, runner: TaskRunner, task: Task, container: ContainerId) -> DatabaseKind | None:
         """Recognize a database by its image's name, or by its process if the image was built from another."""
@@ -160,7 +162,7 @@ class VolumeWriters:
     async def _run_script(
         self, runner: TaskRunner, task: Task, container: ContainerId, script: str, timeout_s: float
     ) -> ExecResult:
-        argv = scripts.build_argv(script, await runner.hooks.provide_template(task))
+        argv = build_argv(script, await runner.hooks.provide_template(task))
         return await self._runtime.execute(container, argv, timeout_s)
 
     async def _wait_until_settled(self, volumes: Collection[VolumeId]) -> list[TaskRunner]:

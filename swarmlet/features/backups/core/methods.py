@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from swarmlet.errors import SwarmletError
 from swarmlet.features.backup_records.records import record_of
+from swarmlet.features.databases.table import DUMPS
 from swarmlet.features.volumes.core.requests import find_group_volumes
 from swarmlet.model.backups import BackupMethod, BackupPolicy
 from swarmlet.model.objects import Service
@@ -13,12 +14,6 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, claims_of, tasks_using
 from swarmlet.model.volumes import Volume, VolumeClass
 from swarmlet.workloads.controllers.stacks.commands import apply_deployment
-
-METHODS_BY_IMAGE = {
-    **dict.fromkeys(("postgres", "postgis", "pgvector"), BackupMethod.POSTGRES),
-    **dict.fromkeys(("mysql", "mariadb"), BackupMethod.MYSQL),
-}
-"""The images whose own tools load their dumps. Some extensions, such as TimescaleDB, need further steps."""
 
 
 class BackupFailed(SwarmletError):
@@ -141,4 +136,6 @@ def _method_for_image(service: Service) -> BackupMethod | None:
     without_digest = service.spec.template.image.partition("@")[0]
     name_and_tag = without_digest.rpartition("/")[2]
     name = name_and_tag.partition(":")[0]
-    return METHODS_BY_IMAGE.get(name) if service.spec.job is None else None
+    if service.spec.job is not None:
+        return None
+    return next((dump.method for dump in DUMPS.values() if name in dump.images), None)

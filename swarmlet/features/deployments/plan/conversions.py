@@ -15,11 +15,12 @@ from msgspec import Struct, field
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.errors import SwarmletError
-from swarmlet.features.deployments.plan.risks import find_declared_directory
+from swarmlet.features.databases.directories import find_declared_directory
+from swarmlet.features.databases.table import get_conversion
 from swarmlet.features.images.environment import read_image_environment
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.volumes.calls import VolumeCalls
-from swarmlet.model.databases import DatabaseConversion, DatabaseKind, DatabaseLayout, may_start_server
+from swarmlet.model.databases import DatabaseConversion, DatabaseLayout, may_start_server
 from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.images import UNBUILT_DIGEST
@@ -35,6 +36,7 @@ from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
 VERSION_PATTERN = r"[0-9]{1,3}(\.[0-9])?"
+_KIND, _CONVERSION = get_conversion()
 
 
 class ConversionPlan(Struct):
@@ -82,8 +84,8 @@ def describe_server(
         template: The service's template, decrypted.
         variables: The variables of its image.
     """
-    version = variables.get("PG_MAJOR", "")
-    directory = find_declared_directory(template, DatabaseKind.POSTGRES) or variables.get("PGDATA", "")
+    version = variables.get(_CONVERSION.version_variable, "")
+    directory = find_declared_directory(template, _KIND) or variables.get(_CONVERSION.directory_variable, "")
     if not re.fullmatch(VERSION_PATTERN, version) or not directory:
         return None
 
@@ -143,7 +145,7 @@ async def _examine(
         return await read_image_environment(images, release.spec.template.image, any_volume.node)
 
     def describe(release: Service, variables: Mapping[str, str] | None) -> Server | None:
-        if not variables or "PG_MAJOR" not in variables:
+        if not variables or _CONVERSION.version_variable not in variables:
             return None
         template = decrypt_spec(state, agent.vault, release.id, release.spec).template
         return describe_server(state, release, template, variables)

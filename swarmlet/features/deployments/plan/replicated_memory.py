@@ -4,9 +4,9 @@ A failover reports the seconds of writes that the replica lacks. Such a service 
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from itertools import pairwise
 
-from swarmlet.model.databases import DatabaseKind, identify_server, list_command_arguments
+from swarmlet.features.databases.table import find_periodic_saves
+from swarmlet.model.databases import identify_server
 from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.spec import ServiceSpec
@@ -15,7 +15,7 @@ from swarmlet.model.spec import ServiceSpec
 def find_unlogged_replication(
     stack: StackName, services: Mapping[str, ServiceSpec], find_present: Callable[[ServiceId], ServiceSpec | None]
 ) -> Iterator[Risk]:
-    """Yield a risk for each Redis that will be replicated without logging its writes, unless it already runs so.
+    """Yield a risk for each server that will be replicated without logging its writes, unless it already runs so.
 
     Args:
         services: The deploy's specs, with their commands in plaintext.
@@ -23,33 +23,25 @@ def find_unlogged_replication(
     """
     for name, spec in services.items():
         id_ = service_id(stack, name)
-        if not _is_replicated_without_log(spec):
+        option = _find_missing_option(spec)
+        if not option:
             continue
         present = find_present(id_)
-        if present is None or not _is_replicated_without_log(present):
+        if present is None or not _find_missing_option(present):
             text = (
-                f"{id_} is replicated, but without '--appendonly yes' it writes to disk only now and then. "
+                f"{id_} is replicated, but without '{option}' it writes to disk only now and then. "
                 "A failover may lose an hour of its writes"
             )
             yield Risk(kind=RiskKind.LOSES_WRITES, subject=id_, text=text)
 
 
-def _is_replicated_without_log(spec: ServiceSpec) -> bool:
+def _find_missing_option(spec: ServiceSpec) -> str:
+    """Return the option with which a replicated service would log its writes, or "" if it needs none."""
     written_sources = {mount.source for mount in spec.template.mounts if not mount.read_only}
     is_replicated = any(
         options.replicas > 1 for name, options in spec.volume_options.items() if name in written_sources
     )
     if not is_replicated or spec.job is not None:
-        return False
-    return identify_server(spec.template) is DatabaseKind.REDIS and not _has_append_only_file(spec)
-
-
-def _has_append_only_file(spec: ServiceSpec) -> bool:
-    """Return whether a Redis service is known to log every write, by its command or a configuration file."""
-    words = list(list_command_arguments(spec.template))
-    for value in spec.template.environment.values():
-        words += value.split()
-    for file in spec.template.files:
-        words += file.content.decode(errors="replace").split()
-    arguments = [word.lstrip("-").strip("'\"").lower() for word in words]
-    return ("appendonly", "yes") in pairwise(arguments)
+        return ""
+    saves = find_periodic_saves(identify_server(spec.template))
+    return saves.log_option if saves and not saves.has_log(spec.template) else ""

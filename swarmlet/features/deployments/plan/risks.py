@@ -4,19 +4,12 @@ An everyday deploy must have none. docs/internals/design/deployments.md explains
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise
-from posixpath import normpath
 
 from swarmlet.api.schema.stacks import SentPathView
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.databases.directories import find_data_directory, find_declared_directory
 from swarmlet.features.volumes.snapshots.estimates import SnapshotEstimate
-from swarmlet.model.databases import (
-    DatabaseKind,
-    identify_server,
-    is_evident_server,
-    list_command_arguments,
-    looks_like_database,
-)
+from swarmlet.model.databases import is_evident_server, looks_like_database
 from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
@@ -24,7 +17,6 @@ from swarmlet.model.image_versions import is_older
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_name_list, format_size
 from swarmlet.model.revision_links import is_init_service
-from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.updates import STACK_UPDATES
 from swarmlet.model.volume_claims import list_written_volumes
@@ -38,9 +30,6 @@ from swarmlet.workloads.memory.passwords import list_logins
 TEXT_CHARACTERS_MAX = 2_000
 SNAPSHOT_S_MAX = 120.0
 """The longest that a deploy waits for its snapshot unasked."""
-DEFAULT_DATA_DIRECTORIES = {DatabaseKind.POSTGRES: "/var/lib/postgresql/data", DatabaseKind.MYSQL: "/var/lib/mysql"}
-IMAGE_DEFAULT = "the image's default"
-"""Stands for a data directory that is not known, and so differs from any that a file names."""
 
 
 def merge_risks(risks: Iterable[Risk]) -> list[Risk]:
@@ -202,33 +191,8 @@ def find_moved_databases(before: ClusterState, after: ClusterState, vault: Vault
         volume_names = [name for name in sorted(list_written_volumes(before, old)) if name in before.volumes]
         if not volume_names:
             continue
-        old_directory = _find_data_directory(decrypt_spec(before, vault, old.id, old.spec).template)
-        new_directory = _find_data_directory(decrypt_spec(after, vault, old.id, stored.value.spec).template)
+        old_directory = find_data_directory(decrypt_spec(before, vault, old.id, old.spec).template)
+        new_directory = find_data_directory(decrypt_spec(after, vault, old.id, stored.value.spec).template)
         if old_directory and new_directory and old_directory != new_directory:
             text = f"{old.id} gets another data directory, so it starts WITHOUT ITS DATA unless you have moved that"
             yield Risk(kind=RiskKind.DETACHES_DATA, subject=volume_names[0], text=text)
-
-
-def find_declared_directory(template: TaskTemplate, kind: DatabaseKind | None) -> str:
-    """Return the data directory that a decrypted template gives its database server, or "" if it names none."""
-    directory = template.environment.get("PGDATA", "")
-    # An option overrides the variable. Its value follows `=`, or else is the next argument.
-    for argument, next_argument in pairwise([*list_command_arguments(template), ""]):
-        option, _, value = argument.partition("=")
-        is_postgres_option = kind is DatabaseKind.POSTGRES and option in ("-D", "data_directory")
-        if option == "--datadir" or is_postgres_option:
-            directory = value or next_argument
-    return normpath(directory) if directory else ""
-
-
-def _find_data_directory(template: TaskTemplate) -> str:
-    """Return the directory in which a database server keeps its files, or "" if the template runs no known one."""
-    kind = identify_server(template)
-    if directory := find_declared_directory(template, kind):
-        return directory
-    if kind not in DEFAULT_DATA_DIRECTORIES:
-        return ""
-    # Images differ in their defaults. A mount at the usual directory shows that this image uses it.
-    usual_directory = DEFAULT_DATA_DIRECTORIES[kind]
-    is_mounted = any(normpath(mount.target) == usual_directory for mount in template.mounts)
-    return usual_directory if is_mounted else IMAGE_DEFAULT

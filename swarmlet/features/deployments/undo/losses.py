@@ -3,10 +3,11 @@
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from swarmlet.features.databases.table import find_periodic_saves, has_unlogged_tables
 from swarmlet.features.deployments.undo.timeline import RestorePoint
 from swarmlet.features.deployments.undo.traffic import Examination
 from swarmlet.features.volumes.losses import describe_replacement_loss, list_unlogged_losses
-from swarmlet.model.databases import DatabaseKind, identify_image
+from swarmlet.model.databases import identify_image
 from swarmlet.model.deployments import DeploymentStatus, RestorePointKind, RiskKind
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import ServiceId, StackName
@@ -258,17 +259,17 @@ def _describe_recovery(
     name = service.spec.name
     kind = identify_image(service.spec.template.image)
     parts = [point.volumes[volume] for volume in list_written_volumes(after, service) if volume in point.volumes]
-    if kind is DatabaseKind.POSTGRES and all(part.unlogged_table_count == 0 for part in parts):
+    if has_unlogged_tables(kind) and all(part.unlogged_table_count == 0 for part in parts):
         return ""
     if examination is not None and examination.volatile:
         return f"{name} recovers as after a power cut, and LOSES {', '.join(examination.volatile)}."
     # The server has been asked about its present tables, which need not be those of that time.
-    if kind is DatabaseKind.POSTGRES:
+    if has_unlogged_tables(kind):
         is_clean = examination is not None and not examination.error
         finding = " It has none with rows now." if is_clean else ""
         return f"{name} recovers as after a power cut, which EMPTIES any unlogged tables.{finding}"
-    # Redis is asked to save before a snapshot or a backup, but not before each point in time.
-    if kind is DatabaseKind.REDIS and point.kind is RestorePointKind.POINT:
+    # Such a server is asked to save before a snapshot or a backup, but not before each point in time.
+    if find_periodic_saves(kind) and point.kind is RestorePointKind.POINT:
         return f"{name} gets only the keys that it had saved to disk by then."
     return ""
 

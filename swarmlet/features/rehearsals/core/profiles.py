@@ -17,7 +17,7 @@ FILE_HEAD_BYTES = 64
 
 
 class Engine(StrEnum):
-    """A family of databases whose contents can be compared."""
+    """A family of databases whose contents can be compared. A server's value is its `DatabaseEngine.name`."""
 
     POSTGRESQL = "PostgreSQL"
     MYSQL = "MySQL"

@@ -1,4 +1,7 @@
-"""Recognition of the files of PostgreSQL, MySQL and MariaDB."""
+"""Recognition of the files of PostgreSQL, MySQL and MariaDB.
+
+This is not a part of their engines in `features/databases`, whose table would load the whole model into the jail.
+"""
 
 import re
 from collections.abc import Collection

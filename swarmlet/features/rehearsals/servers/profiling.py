@@ -11,8 +11,6 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from swarmlet.features.databases.engines import mysql
-from swarmlet.features.databases.engines.postgresql import dialect as postgresql
 from swarmlet.features.databases.sql import TOO_LARGE, ColumnRow, Count, Dialect, ProfileFailed, ValueSql
 from swarmlet.features.rehearsals.core.profiles import (
     KEY_BUCKET_COUNT,
@@ -44,7 +42,6 @@ SAMPLE_BYTES_MAX = SAMPLE_BYTES_TARGET * 3 // 2
 """Samples are cut here. They exceed their target if tables are compressed, or have grown since they were planned."""
 TOTALS_COLUMNS_MAX = 400
 """The columns for one query. Each needs two of the 1,664 fields that PostgreSQL allows."""
-DIALECTS: dict[Engine, Dialect] = {Engine.POSTGRESQL: postgresql, Engine.MYSQL: mysql}
 
 Bucket = Annotated[int, Meta(ge=0, lt=KEY_BUCKET_COUNT)]
 Total = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
@@ -53,10 +50,10 @@ Total = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 class ServerProfiler:
     """The reader of one profile of a server, whose databases share the budgets."""
 
-    def __init__(self, session: Session, engine: Engine, plans: Sequence[TablePlan]) -> None:
+    def __init__(self, session: Session, engine: Engine, dialect: Dialect, plans: Sequence[TablePlan]) -> None:
         self._session = session
         self._engine = engine
-        self._dialect = DIALECTS[engine]
+        self._dialect = dialect
         self._earlier_plans = {(plan.database, plan.table): plan for plan in plans}
         self._table_count = 0
         self._totals_bytes = 0

@@ -1,6 +1,6 @@
 """A conversation with a database's client, which runs in the server's container for as long as it is needed.
 
-Both clients print rows as lines of tab-separated fields with backslash escapes. A random marker ends each answer, so a
+Every client prints rows as lines of tab-separated fields with backslash escapes. A random marker ends each answer, so a
 partial answer is never taken for a whole one. The output is untrusted. Error messages may quote data, so only their
 codes are passed on.
 """
@@ -15,6 +15,7 @@ import msgspec
 
 from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.errors import SwarmletError
+from swarmlet.features.databases.interface import Profiling
 from swarmlet.features.databases.sql import TOO_LARGE, Greeting, ProfileFailed
 from swarmlet.node.exec.frames import FrameType, SessionFrame
 from swarmlet.node.exec.requests import ExecRequest
@@ -26,9 +27,6 @@ ANSWER_FIELDS_MAX = 4_000_000
 INLINE_PARSE_BYTES_MAX = 4096
 TAIL_BYTES = 4096
 ERROR_CODE_PATTERN = re.compile(rb"^(?:psql:\S* )?(?:ERROR|FATAL):? +([0-9A-Z]{4,5})\b", re.MULTILINE)
-DISCONNECTED_CODES = (b"2006", b"2013")
-"""MySQL's client outlives its connection if it has been told to ignore errors."""
-DENIED_CODES = ("42501", "1044", "1142", "1143")
 ESCAPE_PATTERN = re.compile(rb"\\(.)")
 ESCAPES = {b"0": b"\0", b"b": b"\b", b"f": b"\f", b"n": b"\n", b"r": b"\r", b"t": b"\t", b"v": b"\v"}
 DENIED = (
@@ -49,9 +47,9 @@ class ServerNotRunning(SwarmletError):
 class ClientExited(ProfileFailed):
     """A query has failed, or the server or its container has stopped."""
 
-    def __init__(self, code: str) -> None:
+    def __init__(self, code: str, *, is_denied: bool = False) -> None:
         cause = f"A query failed with the database's error {code}." if code else "The database's client was cut off."
-        super().__init__(DENIED if code in DENIED_CODES else f"{cause} See the database's log, and rehearse again.")
+        super().__init__(DENIED if is_denied else f"{cause} See the database's log, and rehearse again.")
         self.code = code
 
 
@@ -65,9 +63,10 @@ class Answer(NamedTuple):
 class Session:
     """The `Channel` of a client's exec session, which an engine uses as a `Client`. Its callers set the deadlines."""
 
-    def __init__(self) -> None:
+    def __init__(self, disconnected_codes: tuple[str, ...]) -> None:
         self.received_bytes = 0
         self.error_code = ""
+        self._disconnected_codes = disconnected_codes
         self._marker = secrets.token_hex(16)
         self._input = asyncio.Queue[bytes](1)
         self._output = asyncio.Queue[bytes](1)
@@ -121,7 +120,7 @@ class Session:
         errors = self._stderr_tail + frame.payload
         self._stderr_tail = errors[-TAIL_BYTES:]
         for code in ERROR_CODE_PATTERN.findall(errors):
-            if code in DISCONNECTED_CODES:
+            if code.decode() in self._disconnected_codes:
                 raise ClientExited("")
             self.error_code = code.decode()
 
@@ -130,15 +129,17 @@ class Session:
         return FrameType.INPUT.frame(await self._input.get())
 
 
-async def run_client(execute: Execute, command: tuple[str, ...], converse: Callable[[Session], Awaitable[T]]) -> T:
-    """Run a login script, and return the result of a conversation with the client that it starts."""
+async def run_client(
+    execute: Execute, profiling: Profiling, arguments: tuple[str, ...], converse: Callable[[Session], Awaitable[T]]
+) -> T:
+    """Run an engine's login script, and return the result of a conversation with the client that it starts."""
     try:
-        return await _run_as("", execute, command, converse)
+        return await _run_as("", execute, profiling, arguments, converse)
     except _LoginFailed as failure:
         # A distribution's packages let the server's own user log in. The container names it, so root is ruled out.
         if not re.fullmatch(r"[1-9][0-9]{0,8}", failure.owner):
             raise
-        return await _run_as(failure.owner, execute, command, converse)
+        return await _run_as(failure.owner, execute, profiling, arguments, converse)
 
 
 def parse_rows(output: bytes, row_type: type[T], rows_max: int) -> list[T]:
@@ -162,9 +163,14 @@ class _LoginFailed(ProfileFailed):
 
 
 async def _run_as(
-    user: str, execute: Execute, command: tuple[str, ...], converse: Callable[[Session], Awaitable[T]]
+    user: str,
+    execute: Execute,
+    profiling: Profiling,
+    arguments: tuple[str, ...],
+    converse: Callable[[Session], Awaitable[T]],
 ) -> T:
-    session = Session()
+    command = ("sh", "-c", profiling.login_script, "swarmlet", *arguments)
+    session = Session(profiling.disconnected_codes)
 
     async def run_command() -> None:
         try:
@@ -173,7 +179,7 @@ async def _run_as(
             raise ClientExited("") from error
         if not session.received_bytes:
             raise ServerNotRunning("The container has no shell with which to look for a database server.")
-        raise ClientExited(session.error_code)
+        raise ClientExited(session.error_code, is_denied=session.error_code in profiling.denied_codes)
 
     async def log_in_and_converse() -> T:
         await _await_login(session)

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from lab.database_servers import DatabaseServer, start_server
-from swarmlet.features.databases.engines import logins
 from swarmlet.features.databases.sql import Greeting, ProfileFailed
 from swarmlet.features.rehearsals.core.profiles import (
     SAMPLE_ROWS_MAX,
@@ -20,6 +19,7 @@ from swarmlet.features.rehearsals.core.profiles import (
     TableProfile,
 )
 from swarmlet.features.rehearsals.servers import profiling
+from swarmlet.features.rehearsals.servers.measuring import PROFILINGS
 from swarmlet.features.rehearsals.servers.session import ServerNotRunning
 
 pytestmark = pytest.mark.root
@@ -235,6 +235,6 @@ def test_a_server_that_has_exited_is_not_running(tmp_path: Path) -> None:
     (tmp_path / "mysqld").symlink_to("/bin/true")
     with subprocess.Popen([tmp_path / "mysqld"]) as zombie:
         os.waitid(os.P_PID, zombie.pid, os.WEXITED | os.WNOWAIT)
-        command = ("sh", "-c", logins.MYSQL, "swarmlet", tmp_path)
+        command = ("sh", "-c", PROFILINGS[Engine.MYSQL].login_script, "swarmlet", tmp_path)
         login = subprocess.run(command, input="", capture_output=True, text=True, timeout=60, check=False)
     assert login.stdout.startswith(Greeting.ABSENT)

@@ -13,7 +13,7 @@ that version 16 refuses, and would leave out the privileges on the schema `publi
 
 from itertools import pairwise
 
-from swarmlet.features.databases.interface import Command
+from swarmlet.features.databases.interface import Command, ConversionCommands
 from swarmlet.model.databases import DatabaseConversion, list_command_arguments
 from swarmlet.model.spec import TaskTemplate
 
@@ -237,6 +237,16 @@ until is_ready "$NEW_DIRECTORY"; do
 done
 rm "$NEW_DIRECTORY/$WORK" 2>/dev/null || fail "another mount hides $NEW_DIRECTORY"
 """
+
+
+def build_commands(conversion: DatabaseConversion, old: TaskTemplate, new: TaskTemplate) -> ConversionCommands:
+    """Return the steps of a conversion between two decrypted templates."""
+    return ConversionCommands(
+        start_old=build_command(START_OLD, conversion, old),
+        load=build_command(LOAD, conversion, new),
+        install=build_command(INSTALL, conversion, new),
+        await_start=build_command(AWAIT_START, conversion, new),
+    )
 
 
 def build_command(script: str, conversion: DatabaseConversion, template: TaskTemplate) -> Command:

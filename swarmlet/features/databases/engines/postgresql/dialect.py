@@ -70,41 +70,40 @@ async def connect(client: Client, database: str) -> None:
     await client.request(f"\\connect postgresql:///{quote(database, safe='')}\n{SETTINGS}")
 
 
-async def list_databases(client: Client) -> list[DatabaseRow]:
-    """Return the databases that may hold an application's data."""
-    select = f"SELECT datname, pg_database_size(oid) FROM pg_database WHERE {IS_USER_DATABASE}"  # nosec # constants
-    return await client.query(build_statement(select), DatabaseRow)
+class PostgresqlDialect:
+    """The SQL that profiles PostgreSQL's tables."""
 
+    async def list_databases(self, client: Client) -> list[DatabaseRow]:
+        """Return the databases that may hold an application's data."""
+        select = f"SELECT datname, pg_database_size(oid) FROM pg_database WHERE {IS_USER_DATABASE}"  # nosec # constants
+        return await client.query(self.build_statement(select), DatabaseRow)
 
-async def open_database(client: Client, database: str) -> Catalog:
-    """Begin to read a snapshot of a database, and return its catalog."""
-    await connect(client, database)
-    await client.request("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;")
-    tables = await client.query(build_statement(WITH_TABLES + TABLES), TableRow)
-    columns = await client.query(build_statement(WITH_TABLES + COLUMNS), ColumnRow)
-    constraints = await client.query(build_statement(WITH_TABLES + CONSTRAINTS), ConstraintRow)
-    return Catalog(tables, columns, constraints)
+    async def open_database(self, client: Client, database: str) -> Catalog:
+        """Begin to read a snapshot of a database, and return its catalog."""
+        await connect(client, database)
+        await client.request("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;")
+        tables = await client.query(self.build_statement(WITH_TABLES + TABLES), TableRow)
+        columns = await client.query(self.build_statement(WITH_TABLES + COLUMNS), ColumnRow)
+        constraints = await client.query(self.build_statement(WITH_TABLES + CONSTRAINTS), ConstraintRow)
+        return Catalog(tables, columns, constraints)
 
+    def build_statement(self, select: str) -> str:
+        """Return the statement that prints a query's rows."""
+        return f"COPY ({select}) TO STDOUT;"
 
-def build_statement(select: str) -> str:
-    """Return the statement that prints a query's rows."""
-    return f"COPY ({select}) TO STDOUT;"
+    def build_value(self, column: ColumnRow, characters_max: int) -> ValueSql:
+        """Return the expressions that read a column."""
+        name = '"' + column.name.replace('"', '""') + '"'
+        if column.storage == "binary":
+            text = f"encode({name}, 'hex')"
+            length = f"octet_length({name})"
+        else:
+            # Under a nondeterministic collation, different texts would have the same hash.
+            text = f'({name}::text COLLATE "C")'
+            length = f"octet_length({text})"
+        presence = name if column.storage == "scalar" else f"NULLIF({length}, 0)"
+        return ValueSql(text, f"(hashtext({text}) # hashtext(''))", presence)
 
-
-def build_value(column: ColumnRow, characters_max: int) -> ValueSql:
-    """Return the expressions that read a column."""
-    name = '"' + column.name.replace('"', '""') + '"'
-    if column.storage == "binary":
-        text = f"encode({name}, 'hex')"
-        length = f"octet_length({name})"
-    else:
-        # Under a nondeterministic collation, different texts would have the same hash.
-        text = f'({name}::text COLLATE "C")'
-        length = f"octet_length({text})"
-    presence = name if column.storage == "scalar" else f"NULLIF({length}, 0)"
-    return ValueSql(text, f"(hashtext({text}) # hashtext(''))", presence)
-
-
-def combine_hashes(hashes: Sequence[str]) -> str:
-    """Return the expression for the hash of several hashes."""
-    return f"hashint4(hash_array(ARRAY[{', '.join(hashes)}]::int[]))"
+    def combine_hashes(self, hashes: Sequence[str]) -> str:
+        """Return the expression for the hash of several hashes."""
+        return f"hashint4(hash_array(ARRAY[{', '.join(hashes)}]::int[]))"
