@@ -4,13 +4,12 @@ import re
 import shutil
 import subprocess
 import sys
-from datetime import date, timedelta
 from pathlib import Path
 
 import pytest
 
 from lab.cluster import ROOT
-from tests.tiers import AGENT_DIRECTORIES, AREAS, SLICE_COUNT, TESTS, areas_of, is_in_slice
+from tests.tiers import AGENT_DIRECTORIES, AREAS, TESTS, areas_of
 
 SAMPLE = """
 import pytest
@@ -96,21 +95,6 @@ def test_time_limit_skips_unfinished_tests_and_hides_no_earlier_failure(tmp_path
     assert found == {"broken": "FAILED", "slow": "SKIPPED", "late": "SKIPPED"}
 
 
-def test_each_module_is_in_the_slice_of_one_day_of_the_rotation() -> None:
-    days = [date(2030, 1, 1) + timedelta(days=offset) for offset in range(SLICE_COUNT)]
-
-    for module in TESTS.rglob("test_*.py"):
-        assert sum(is_in_slice(module, day) for day in days) == 1
-
-
-def test_slice_imports_only_its_own_modules(tmp_path: Path) -> None:
-    days = [date(2030, 1, 1) + timedelta(days=offset) for offset in range(SLICE_COUNT)]
-    (day,) = [day for day in days if is_in_slice(TESTS / "node/test_one.py", day)]
-    sources = {"node/test_one.py": PLAIN, "node/test_other.py": UNIMPORTABLE}
-
-    assert "= 1 passed in" in run_suite(tmp_path, sources, f"--slice={day}")
-
-
 def test_every_module_of_real_agents_has_an_area() -> None:
     modules = [*TESTS.glob("e2e/test_*.py"), *TESTS.glob("system/test_*.py")]
 
@@ -151,13 +135,6 @@ def test_workers_report_the_cpu_time_of_modules(tmp_path: Path) -> None:
 
     (seconds,) = re.findall(r"([\d.]+)s tests/node/test_busy.py\n", output)
     assert float(seconds) >= 0.2
-
-
-def test_paths_in_the_test_script_exist() -> None:
-    paths = re.findall(r"\btests/\w[\w/{},.]+", (ROOT / "scripts/test").read_text())
-
-    assert len(paths) > 3
-    subprocess.run(["bash", "-c", f"ls -d {' '.join(paths)}"], cwd=ROOT, check=True)
 
 
 @pytest.mark.parametrize(("tier", "is_selected"), [("fast", False), ("cluster", True)])

@@ -4,8 +4,7 @@ A test is in the fast tier unless it is marked `cluster`, `full` or `vm`. A test
 The fast tier runs as an ordinary user, so a test marked `root` or in `tests/system` is at least in the cluster tier.
 Tests outside the selected tiers are deselected, so a skip means that the machine lacks something.
 
-The full tier takes hours, so CI runs one slice of it each day. A slice consists of whole modules, because the tests
-of a module may depend on their order. `--time-limit` skips the tests that do not fit into the slice's time.
+`tools/full_tier` builds on this plugin to resume the full tier, and to cut it into slices.
 """
 
 import ctypes.util
@@ -16,10 +15,8 @@ import shutil
 import signal
 import tempfile
 import time
-import zlib
 from collections import Counter
 from collections.abc import Generator
-from datetime import date
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path
@@ -36,11 +33,11 @@ VM_TIER = "vm"
 """Runs only on request."""
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
-SLICE_COUNT = 30
-"""The days after which CI has visited every module of the full tier."""
 OUT_OF_TIME = "the time limit of this run was reached"
 DEADLINE_S = pytest.StashKey[float]()
 """When `--time-limit` ends, by the monotonic clock."""
+WORK_UNIT = pytest.StashKey[str]()
+"""Tests with the same value run on one worker. The default is the module's name."""
 
 EXPECTED_SKIPS = (
     OUT_OF_TIME,
@@ -139,6 +136,14 @@ def tier_of(item: pytest.Item) -> str:
     return "cluster" if needs_root else "fast"
 
 
+def list_tiers(item: pytest.Item) -> set[str]:
+    """Return all tiers that run the test."""
+    tiers = {tier_of(item)}
+    if is_hypothesis_test(getattr(item, "obj", None)) or item.get_closest_marker("scaled"):
+        tiers.add("full")  # again, at full length
+    return tiers
+
+
 def areas_of(path: Path) -> set[str]:
     """Return the names by which `--area` selects a test module."""
     parts = path.relative_to(TESTS).parts
@@ -150,19 +155,12 @@ def areas_of(path: Path) -> set[str]:
     return {parts[0]}
 
 
-def is_in_slice(path: Path, day: date) -> bool:
-    """Return whether a test module belongs to a day's slice. Adding or removing other modules does not change that."""
-    name = path.relative_to(TESTS).as_posix()
-    return zlib.crc32(name.encode()) % SLICE_COUNT == day.toordinal() % SLICE_COUNT
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("swarmlet")
     group.addoption(
         "--tier", action="append", choices=(*TIERS, VM_TIER), help="run this tier (repeatable; default: all but vm)"
     )
     group.addoption("--area", action="append", help="run this feature or directory of tests/ (repeatable)")
-    group.addoption("--slice", type=date.fromisoformat, metavar="DATE", help="run only that day's share of the modules")
     group.addoption("--time-limit", type=float, metavar="SECONDS", help="skip the tests that have not ended by then")
     group.addoption("--strict-skips", action="store_true", help="fail on a skip that is not in EXPECTED_SKIPS")
 
@@ -195,8 +193,6 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     areas = areas_of(collection_path)
     if config.option.tier == ["fast"] and areas & {"system", VM_TIER}:
         return True
-    if config.option.slice is not None and not is_in_slice(collection_path, config.option.slice):
-        return True
     return None if _is_in_area(collection_path, config) else True
 
 
@@ -207,13 +203,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         (selected if _is_selected(item, config) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
+    yield
     for item in items:
         # A module stays on one worker, in order. Engines on the machine's own network would share bridges and subnets.
-        unit = "engine" if _uses_engine(item) else ".".join(item.path.relative_to(TESTS).with_suffix("").parts)
+        module = ".".join(item.path.relative_to(TESTS).with_suffix("").parts)
+        unit = "engine" if _uses_engine(item) else item.stash.get(WORK_UNIT, module)
         item.add_marker(pytest.mark.xdist_group(unit))
-    yield
-    # Long work units start first, so that no worker is left with one at the end.
-    if hasattr(config, "workerinput"):
+    # Long work units start first, so that no worker is left with one at the end. Assigned ones are already in order.
+    if hasattr(config, "workerinput") and not any(WORK_UNIT in item.stash for item in items):
         items.sort(key=lambda item: (not _uses_engine(item), not areas_of(item.path) & AGENT_DIRECTORIES))
 
 
@@ -293,10 +290,7 @@ def _is_out_of_time(config: pytest.Config) -> bool:
 
 
 def _is_selected(item: pytest.Item, config: pytest.Config) -> bool:
-    tiers = {tier_of(item)}
-    if is_hypothesis_test(getattr(item, "obj", None)) or item.get_closest_marker("scaled"):
-        tiers.add("full")  # again, at full length
-    return not tiers.isdisjoint(config.option.tier or TIERS) and _is_in_area(item.path, config)
+    return not list_tiers(item).isdisjoint(config.option.tier or TIERS) and _is_in_area(item.path, config)
 
 
 def _is_in_area(path: Path, config: pytest.Config) -> bool:

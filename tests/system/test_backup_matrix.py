@@ -15,6 +15,8 @@ from lab.volumes import volume_cluster
 from tests.system.databases import IDLE, Stack, a_stack, image_store, output
 from tests.system.recorded_writes import DATABASES, SECOND, Database, read_rows, writing
 
+pytestmark = pytest.mark.parts(5)
+
 LAYOUTS = ("one", "two", "shared", "misplaced")
 IN_CLUSTER_TIER = {("postgres", "two", 1)}
 CASES = [

@@ -9,7 +9,7 @@ import pytest
 
 from lab.cluster import ROOT
 
-pytestmark = [pytest.mark.full, pytest.mark.root, pytest.mark.alone]
+pytestmark = [pytest.mark.full, pytest.mark.root, pytest.mark.alone, pytest.mark.parts(9)]
 
 TINY_OPTIONS = {
     "adopt": "--upload-megabytes 5 --database-megabytes 5",

@@ -24,7 +24,7 @@ from tests.system.databases import image_store, output
 from tests.system.upgrades import COMMAND_TIMEOUT_S
 from tests.system.visitors import browse, fetch_status
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1500), pytest.mark.parts(8)]
 FILES = Path(__file__).parent / "applications/verdicts"
 STACKS = ("shop", "forum", "notes", "wiki")
 EXIT_STATUSES = {"passed": 0, "needs approval": 3, "failed": 1}

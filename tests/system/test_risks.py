@@ -30,7 +30,7 @@ from swarmlet.main.cli import main
 from tests.features.dashboard.dashboard_builders import follow_link
 from tests.system.databases import IDLE, WITHIN_S, host_of
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.timeout(900), pytest.mark.parts(20)]
 FAILURE_STATUS, HELD_STATUS = 1, 3
 REHEARSED_WITHIN_S = 600.0
 Compose = dict[str, Any]

@@ -31,7 +31,7 @@ from lab.workspace import run
 from tests.system import registry_behaviours as behaviours
 from tests.system.one_service import host_of
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.parts(4)]
 WITHIN_S = 60.0
 HELPER = """#!/bin/sh\necho '{"Username": "ann", "Secret": "hush"}'\n"""
 METADATA = "169.254.169.254"

@@ -21,7 +21,7 @@ from lab.volumes import Volume, volume_cluster
 from lab.workspace import run
 from tests.system.databases import IDLE, WITHIN_S, host_of, image_store
 
-pytestmark = [pytest.mark.full, pytest.mark.alone]
+pytestmark = [pytest.mark.full, pytest.mark.alone, pytest.mark.parts(6)]
 
 WATCHED_S = float(os.environ.get("SWARMLET_WIDE_AREA_S", "60"))
 NEAR = Link(rtt_ms=30, jitter_ms=6)

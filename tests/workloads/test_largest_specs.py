@@ -56,7 +56,8 @@ SET_BY_THE_CLUSTER = {
     "HttpPolicy.original_hosts",
 }
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("frozen_heap")]  # large inputs are slow
+# Large inputs are slow.
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("frozen_heap"), pytest.mark.parts(3)]
 
 
 class Trial:

@@ -29,6 +29,8 @@ from lab.workspace import Workspace
 CHECKOUT = Path(__file__).resolve().parents[2]
 INSIDE = "/swarmlet"
 """The path of the checkout's copy inside a root directory."""
+CACHE_INSIDE = "/root/.cache/swarmlet"
+"""The path of the shared cache there."""
 RELEASES = {"bookworm": "Debian 12", "trixie": "Debian 13"}
 ARM64 = "trixie-arm64"
 """Runs only under `lab.emulation`."""
@@ -190,14 +192,15 @@ def find_mirror() -> str:
     return found.group(1) if found else DEFAULT_MIRROR
 
 
-def _cache() -> Path:
+def find_cache() -> Path:
+    """Return the directory that a run with the checkout shares with this machine."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute() / "swarmlet"
 
 
 @contextmanager
 def _locked(release: str) -> Iterator[Path]:
     """Lock and yield the release's cache directory."""
-    cache = _cache() / release
+    cache = find_cache() / release
     cache.mkdir(parents=True, exist_ok=True)
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -230,7 +233,7 @@ def main() -> int:
     given = parser.parse_args()
     try:
         with host(given.release, given.bare) as root:
-            entered = enter(root) if given.bare else enter(root, INSIDE, _cache())
+            entered = enter(root) if given.bare else enter(root, INSIDE, find_cache())
             return subprocess.run([*entered, *(given.command or ["sh"])], check=False).returncode
     except CantBeHad as reason:
         _say(f"{given.release} is unavailable: {reason}")
