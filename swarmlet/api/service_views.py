@@ -145,6 +145,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     view = ServiceView.from_sources(
         service,
         ServiceProgress() if state is ServiceState.HEALTHY else describe_progress(snapshot, service, wanted),
+        purpose=snapshot.state.purpose_of(service.stack),
         name=service.spec.name,
         image=template.image,
         mode=format_service_mode(service.spec),

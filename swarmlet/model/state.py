@@ -326,6 +326,10 @@ class ClusterState:
         """Return the volumes whose writable copy is on a node."""
         return [volume.value for volume in self.tables[VOLUMES].by["node"].get(node, {}).values()]
 
+    def list_lasting_volumes(self, node: NodeId) -> list[Volume]:
+        """Return the volumes whose writable copy is on a node, except those of temporary clones."""
+        return [volume for volume in self.volumes_on(node) if not self.is_temporary_clone(volume.stack)]
+
     def volumes_of_stack(self, stack: str) -> list[Volume]:
         """Return the volumes that belong to a stack, which may have been removed."""
         return [volume.value for volume in self.tables[VOLUMES].by["stack"].get(stack, {}).values()]

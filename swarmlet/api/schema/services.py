@@ -5,6 +5,7 @@ from enum import StrEnum
 from pydantic import Field
 
 from swarmlet.api.schema import ApiModel, RequestModel
+from swarmlet.model.clone_purposes import ClonePurpose
 
 
 class RolloutView(ApiModel):
@@ -164,6 +165,8 @@ class ServiceView(ApiModel):
 
     id: str
     stack: str
+    purpose: ClonePurpose | None = None
+    """What its stack is a clone for. Null in a production stack."""
     name: str
     image: str
     mode: str
@@ -344,6 +347,8 @@ class JobView(ApiModel):
 
     id: str
     stack: str
+    purpose: ClonePurpose | None = None
+    """What its stack is a clone for. Null in a production stack."""
     name: str
     image: str
     mode: str

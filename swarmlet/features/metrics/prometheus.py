@@ -18,6 +18,7 @@ from swarmlet.dataplane.ingress.route_metrics import LATENCY_BUCKETS_S, RouteMet
 from swarmlet.features.backup_records.records import records_of
 from swarmlet.features.backup_records.schedules import is_left_behind
 from swarmlet.features.volumes.core.health import find_faults, find_latest_operations, replica_lag_s
+from swarmlet.model.ids import stack_of
 from swarmlet.model.machines import MachineState
 from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import get_autoscale_settings
@@ -127,6 +128,8 @@ def _observed_metrics(agent: AgentContext) -> Iterator[Metric]:
 
     unplaceable_counts = Counter[tuple[str, ...]]()
     for service, problem in problems.items():
+        if agent.consensus.replica.state.is_temporary_clone(stack_of(service)):
+            continue
         for unplaceable in problem.unplaceable:
             unplaceable_counts[service, unplaceable.reason] += unplaceable.count
     help_text = "Tasks that no node can take, by the rule that refuses the closest ones; told by the leader"
@@ -216,7 +219,8 @@ def _pool_metrics(agent: AgentContext) -> Iterator[Metric]:
 def _volume_metrics(agent: AgentContext) -> Iterator[Metric]:
     """Yield the size and lag of the volume copies on this node, and the faults of all volumes.
 
-    Every node reports all faults, because the node that holds a faulty volume may be down.
+    Every node reports all faults, because the node that holds a faulty volume may be down. The clones of
+    rehearsals and backup tests are left out, so that no alert rule fires for them.
     """
     inputs = agent.take_snapshot().reconcile_input
     values: dict[str, dict[tuple[str, ...], float]] = {name: {} for name in VOLUME_METRICS}
@@ -226,6 +230,8 @@ def _volume_metrics(agent: AgentContext) -> Iterator[Metric]:
     # Keys are tuples of label values: (volume, kind) for a fault, and (volume, role) for a copy on this node.
     for name, stored in inputs.state.volumes.items():
         volume = stored.value
+        if inputs.state.is_temporary_clone(volume.stack):
+            continue
         for fault in find_faults(inputs, volume, latest_operations.get(volume.id), usage):
             faults[name, fault.kind] = 1
         if report := inputs.observed.copy_report(agent.node_id, volume.id):

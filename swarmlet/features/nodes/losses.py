@@ -32,7 +32,7 @@ def list_node_losses(inputs: ReconcileInput, node: NodeId, *, is_drained_first: 
     usage = VolumeUsage(state)
     for _, stored in sorted(state.volumes.items()):
         volume = stored.value
-        if not volume.is_provisioned:
+        if not volume.is_provisioned or state.is_temporary_clone(volume.stack):
             continue
         if volume.node == node:
             obstacle = find_drain_obstacle(inputs, usage, volume) if is_drained_first else ""

@@ -14,7 +14,7 @@ from swarmlet.features.nodes.schema.cluster import (
 )
 from swarmlet.features.volumes.core.health import describe_drain_progress, find_drain_obstacle
 from swarmlet.features.volumes.losses import describe_retained_data
-from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.ids import NodeId, ServiceId, stack_of
 from swarmlet.model.objects import NODES, DesiredTaskState, Drain, Node, NodeStatus
 from swarmlet.model.observed import Liveness, NodeProblems
 from swarmlet.model.volume_claims import Replica
@@ -95,7 +95,7 @@ def _node_view(
         tasks=tasks,
         cpus_used=sum(millicores for millicores, _ in usage.tasks.values()) / 1000 if usage else None,
         memory_used_bytes=sum(kibibytes for _, kibibytes in usage.tasks.values()) * 1024 if usage else None,
-        data=sorted(volume.name for volume in snapshot.state.volumes_on(node)),
+        data=sorted(volume.name for volume in snapshot.state.list_lasting_volumes(node)),
         retained_data=retained_data,
         last_blob_copies=last_blob_copies,
         drain=_drain_view(snapshot, committed, committed.drain) if committed and committed.drain else None,
@@ -105,17 +105,8 @@ def _node_view(
 
 def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainView:
     """Describe a drain's progress: the volumes and tasks that remain on the node, and why they remain."""
-    inputs = snapshot.reconcile_input
     usage = snapshot.volume_relations.usage
-    # Sort the node's volumes into those that can move and those that cannot.
-    volumes = [volume for volume in snapshot.state.volumes_on(node.id) if volume.is_provisioned]
-    staying_volumes = {}
-    moving_volumes = {}
-    for volume in volumes:
-        if obstacle := find_drain_obstacle(inputs, usage, volume):
-            staying_volumes[volume.name] = obstacle
-        else:
-            moving_volumes[volume.name] = describe_drain_progress(inputs, volume)
+    moving_volumes, staying_volumes = _sort_drained_volumes(snapshot, node)
 
     # Count the remaining tasks, and find out whether each can leave or is pinned to the node by its data.
     remaining_counts: dict[str, int] = defaultdict(int)
@@ -133,6 +124,8 @@ def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainVie
         if task.desired is DesiredTaskState.STOP:
             waits_for[task.service] = f"is stopping, with a grace period of {task.template.stop_timeout_s:g} s"
             has_leaving_task = True
+        elif snapshot.state.is_temporary_clone(stack_of(task.service)):
+            has_leaving_task = True  # its clone will be removed
         elif not task.run and snapshot.eligibility.is_pinned_by_data(task.service):
             # The task is not part of a job's run, and must be where its data is. It is stuck if that data cannot move.
             group = usage.group_of(replicas=[Replica(task.service, task.slot)])
@@ -160,6 +153,24 @@ def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainVie
         staying_volumes=staying_volumes,
         is_blocked=bool(pinned_services) and not can_progress,
     )
+
+
+def _sort_drained_volumes(snapshot: ClusterSnapshot, node: Node) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the progress of each volume that will leave a draining node, and the reason for each that cannot."""
+    inputs = snapshot.reconcile_input
+    usage = snapshot.volume_relations.usage
+    volumes = [volume for volume in snapshot.state.volumes_on(node.id) if volume.is_provisioned]
+    staying_volumes = {}
+    moving_volumes = {}
+    for volume in volumes:
+        if snapshot.state.is_temporary_clone(volume.stack):
+            if node.status is NodeStatus.UP:
+                moving_volumes[volume.name] = "it is deleted when its rehearsal or test restore ends"
+        elif obstacle := find_drain_obstacle(inputs, usage, volume):
+            staying_volumes[volume.name] = obstacle
+        else:
+            moving_volumes[volume.name] = describe_drain_progress(inputs, volume)
+    return moving_volumes, staying_volumes
 
 
 BEHIND_ENTRIES = 1_000

@@ -47,7 +47,9 @@ class Measurement(Struct, frozen=True):
 
 
 def is_disposable(state: ClusterState, stack: StackName) -> bool:
-    """Return whether a stack is a preview whose end is already set, so that its data needs no `force`."""
+    """Return whether a stack is a clone whose end is already set, so that its data needs no `force`."""
+    if state.is_temporary_clone(stack):
+        return True
     stored = state.clones.get(stack)
     return stored is not None and (stored.value.expires_at is not None or stored.value.preview_of != "")
 

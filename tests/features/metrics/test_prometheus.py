@@ -3,6 +3,8 @@
 from pathlib import Path
 
 from swarmlet.dataplane.ingress.route_metrics import LATENCY_BUCKETS_S, RouteCounters, RouteMetrics, merge_route_metrics
+from swarmlet.model.transaction import build_write, merge_all
+from swarmlet.model.volumes import Volume
 from swarmlet.network.routing.reports import DataPlaneReports
 from tests.api.api_builders import a_single_node_agent, an_api, with_service
 
@@ -36,3 +38,19 @@ def test_metrics_of_a_hosts_processes_are_merged() -> None:
 
     assert both.by_status == (0, 1, 0, 0, 1)
     assert (both.by_time[0], both.by_time[-1], sum(both.by_time)) == (1, 1, 2)
+
+
+async def test_volume_of_a_rehearsal_has_no_faults(tmp_path: Path) -> None:
+    fields = {"volume_class": "local", "node": "gone", "created_at": 0, "is_provisioned": True}
+    volumes = [
+        Volume(name=f"{stack}_data", id=stack, stack=stack, **fields) for stack in ("shop", "rehearsal--shop-1a")
+    ]
+
+    async with (
+        a_single_node_agent(tmp_path) as agent,
+        an_api(with_service(agent, DataPlaneReports, ingress_metrics=[])) as api,
+    ):
+        await agent.consensus.submit(merge_all(build_write(volume, None) for volume in volumes))
+        metrics = await (await api.get("/metrics")).text()
+
+    assert 'volume="shop_data"' in metrics and "rehearsal--" not in metrics

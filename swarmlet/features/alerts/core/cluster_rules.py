@@ -15,7 +15,7 @@ from swarmlet.features.ingress.certificates.core.problems import EXPIRY_WARNING_
 from swarmlet.model.alerts import AlertRule
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.certificates import CertificateSource
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, stack_of
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness, NodeProblems, ObservedState
 from swarmlet.model.quantities import format_duration, format_name_list, format_size, format_time
@@ -111,12 +111,14 @@ def check_node_lost(context: AlertContext) -> Iterator[AlertCondition]:
         else:
             summary = f"the agent of {node.name} has exited and has not restarted"
         summary += context.describe_quorum_risk(node.id)
-        volumes = format_distinct_names(
-            volume.name for volume in context.state.volumes_on(node.id) if volume.is_provisioned
-        )
+        lasting_volumes = context.state.list_lasting_volumes(node.id)
+        volumes = format_distinct_names(volume.name for volume in lasting_volumes if volume.is_provisioned)
         if volumes:
             summary += f"; it holds the data of {volumes}"
-        services = format_distinct_names(task.service for task in context.state.tasks_on(node.id))
+        service_ids = [task.service for task in context.state.tasks_on(node.id)]
+        services = format_distinct_names(
+            id_ for id_ in service_ids if not context.state.is_temporary_clone(stack_of(id_))
+        )
         if services:
             summary += f"; it had tasks of {services}"
 

@@ -72,6 +72,8 @@ def build_backup_request(
 
     With `volume_name`, back up only that volume of the stack, which no service may mount.
     """
+    if state.is_temporary_clone(stack):
+        raise refuse(stack, f"{stack} is a temporary clone, which is not backed up")
     volumes = [_require_standalone(state, stack, volume_name)] if volume_name else list_set_volumes(state, stack)
     if not volumes:
         message = f"stack {stack} has no data to back up: its services mount no volume, or only with 'backup: false'"

@@ -87,7 +87,7 @@ class _Comparison:
         # Draining or removing a node concerns all volumes on it.
         names = set(self._affected_names)
         for node_id in self._changed_nodes:
-            names.update(volume.name for volume in self._before.volumes_on(node_id))
+            names.update(volume.name for volume in self._before.list_lasting_volumes(node_id))
 
         for name in names:
             old = self._before.volumes.get(name)

@@ -57,6 +57,8 @@ def list_unsettled_deployments(snapshot: ClusterSnapshot, _call: Call) -> list[U
     """List the deployments of all stacks that have not ended, or that have failed without a later success."""
     views = []
     for stack, history in sorted(snapshot.state.deployments.items()):
+        if snapshot.state.is_temporary_clone(stack):
+            continue
         troubled = find_troubled_deployment(snapshot.state, stack)
         for number, stored in sorted(history.items(), reverse=True):
             status = stored.value.status

@@ -19,7 +19,7 @@ from swarmlet.features.diagnosis.endpoints import TargetQuery
 from swarmlet.features.diagnosis.schema.diagnose import DiagnosisBundle, DiagnosisView, FailureCauseView
 from swarmlet.features.logs.component import LogsComponent
 from swarmlet.model.access import Permission, Principal
-from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.ids import ServiceId, TaskId, stack_of
 from swarmlet.model.objects import Task
 
 if TYPE_CHECKING:
@@ -97,9 +97,11 @@ def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "Dia
     # A caller who is limited to some stacks may not diagnose nodes.
     may_read_whole_cluster = principal.has_permission(Permission.READ)
     name_by_node = {node: snapshot.node_name(node) for node in state.nodes} if may_read_whole_cluster else {}
+    # The clone of a rehearsal or a backup test is diagnosed only by name. Its failure is a result, and not a problem.
     if not target:
         node_names = sorted(set(name_by_node.values()))
-        return DiagnosisScope(services=tuple(state.services), hosts=tuple(node_names))
+        lasting_services = [id_ for id_ in state.services if not state.is_temporary_clone(stack_of(id_))]
+        return DiagnosisScope(services=tuple(lasting_services), hosts=tuple(node_names))
 
     # A task's id does not name its stack, so a task that the caller may not read is treated like an unknown name.
     task = state.tasks.get(TaskId(target))
@@ -118,6 +120,7 @@ def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "Dia
         tasks: list[Task] = []
         for node in matching_nodes:
             tasks += state.tasks_on(node)
+        tasks = [node_task for node_task in tasks if not state.is_temporary_clone(stack_of(node_task.service))]
         services = tuple(sorted({node_task.service for node_task in tasks}))
         return DiagnosisScope(
             services=services,

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from swarmlet.features.machines.reboot.impact import is_serving
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS, FaultKind, find_faults
-from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.ids import NodeId, ServiceId, stack_of
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.reboots import HealthBaseline
 from swarmlet.model.spec import ServiceMode
@@ -24,6 +24,8 @@ def measure_baseline(inputs: ReconcileInput, node: NodeId) -> HealthBaseline:
     volumes = []
     for name, stored in sorted(inputs.state.volumes.items()):
         volume = stored.value
+        if inputs.state.is_temporary_clone(volume.stack):
+            continue
         if node in (volume.node, *volume.replica_nodes) and not _find_missing_copy(inputs, volume):
             volumes.append(name)
     # A task that is only between two crashes cannot be expected to stay ready.
@@ -59,7 +61,9 @@ def find_degraded_services(inputs: ReconcileInput, baseline: HealthBaseline) -> 
 
 
 def _list_serving_tasks(inputs: ReconcileInput) -> list[Task]:
-    return [stored.value for stored in inputs.state.tasks.values() if is_serving(inputs, stored.value)]
+    """Return the ready replicas, except those of temporary clones, whose release or data may well be broken."""
+    tasks = [stored.value for stored in inputs.state.tasks.values() if is_serving(inputs, stored.value)]
+    return [task for task in tasks if not inputs.state.is_temporary_clone(stack_of(task.service))]
 
 
 def _is_crash_looping(inputs: ReconcileInput, task: Task) -> bool:

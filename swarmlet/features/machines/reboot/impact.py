@@ -6,7 +6,7 @@ Tasks with local data stay, because moving a volume takes longer than a reboot a
 from collections.abc import Iterator
 from functools import cached_property
 
-from swarmlet.model.ids import NodeId, ServiceId, StackName
+from swarmlet.model.ids import NodeId, ServiceId, StackName, stack_of
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import ServiceMode
@@ -71,7 +71,10 @@ class RebootImpact:
         return is_stop_first(spec) or task.service in self._volumes.writers or bool(task.template.pod)
 
     def find_downtime(self, node: NodeId, *, loses_quorum: bool) -> tuple[ServiceId, ...]:
-        """Return the services that will have no ready task while a node is away, sorted."""
+        """Return the services that will have no ready task while a node is away, sorted.
+
+        The services of temporary clones have no clients, and are left out.
+        """
         staying_services = set()
         for task in self.list_active_tasks(node):
             if task.may_start and not task.run and not self.can_move(task):
@@ -89,7 +92,7 @@ class RebootImpact:
                 task = stored.value
                 if task.may_start and not task.run and task.template.needs_lease:
                     down_services.add(task.service)
-        return tuple(sorted(down_services))
+        return tuple(sorted(id_ for id_ in down_services if not self._state.is_temporary_clone(stack_of(id_))))
 
     @cached_property
     def _volumes(self) -> VolumeRelations:

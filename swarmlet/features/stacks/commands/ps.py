@@ -22,6 +22,7 @@ from swarmlet.features.stacks.commands.task_tables import (
     TargetArgument,
     prefix_with_diagnosis,
 )
+from swarmlet.model.clone_purposes import TEMPORARY_PURPOSES
 
 STOP_STATUSES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
 """The exit codes of a process that SIGTERM or SIGKILL has ended."""
@@ -62,7 +63,8 @@ def _note_waiting_replicas(client: ApiClient, target: str | None) -> None:
     """Print why replicas have no node that can run them, which the table does not show."""
     with suppress(SwarmletError):  # only a hint: the table has been printed
         for service in client.call(LIST_SERVICES):
-            if service.unplaceable and target in (None, service.stack, service.id):
+            is_target = target in (service.stack, service.id) if target else service.purpose not in TEMPORARY_PURPOSES
+            if service.unplaceable and is_target:
                 print(escape_unprintable(f"note: {service.id}: {service.problem}"), file=sys.stderr)
 
 

@@ -36,7 +36,7 @@ def list_stacks() -> None:
     """List stacks, and say which have a held or failed deployment."""
     listed_views = show_table(
         connect().call(LIST_STACKS),
-        "name state services deployed=deployed_at | revision clone_of=parent",
+        "name state services deployed=deployed_at | revision clone_of=parent purpose",
         empty="no stack is deployed: run 'swarmlet deploy STACK -f compose.yaml'",
         services=lambda stack: len(stack.services),
         deployed=lambda stack: format_age(stack.deployed_at),

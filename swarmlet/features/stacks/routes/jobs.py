@@ -107,6 +107,7 @@ def build_job_view(snapshot: ClusterSnapshot, service: Service) -> JobView:
         policy,
         service,
         job,
+        purpose=snapshot.state.purpose_of(service.stack),
         name=service.spec.name,
         image=service.spec.template.image,
         mode=format_service_mode(service.spec),

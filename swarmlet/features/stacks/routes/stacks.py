@@ -169,7 +169,8 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
             deliveries.append(DeliveryView(volume=volume.name, revision=stored_volume.revision, result=volume.delivery))
 
     clone = snapshot.state.clones.get(name)
-    troubled = find_troubled_deployment(snapshot.state, name)
+    # The failure of a temporary clone is the result of its rehearsal or its test, and is reported there.
+    troubled = None if snapshot.state.is_temporary_clone(name) else find_troubled_deployment(snapshot.state, name)
     return StackView.from_sources(
         stored.value,
         revision=stored.revision,

@@ -139,6 +139,9 @@ def _is_draining(inputs: ReconcileInput, node: NodeId) -> bool:
 def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume], decisions: Decisions) -> bool:
     """Start the move that a node's drain or a conversion to btrfs needs, and return whether a move was started."""
     state = inputs.state
+    # A move would stop the services of a rehearsal or a test restore, and so falsify its result. A drain waits instead.
+    if state.is_temporary_clone(volumes[0].stack):
+        return False
     source = volumes[0].node
     is_leaving = _is_draining(inputs, source) and not immovable_reason(state, group)
     if not is_leaving:

@@ -64,13 +64,16 @@ def can_roll_in_place(state: ClusterState, service: Service) -> bool:
 
 
 def list_needed_containers(inputs: ReconcileInput, tasks: Iterable[Task]) -> list[Task]:
-    """Return those of some tasks whose containers run, or are kept to run again. Jobs and finished work have none."""
+    """Return those of some tasks whose containers run, or are kept to run again.
+
+    Jobs, finished work and temporary clones need none.
+    """
     view = ClusterView.from_input(inputs)
     kept_ids: dict[ServiceId, set[TaskId]] = {}
     needed_tasks = []
     for task in tasks:
         stored = view.state.services.get(task.service)
-        if stored is None or task.is_finite:
+        if stored is None or task.is_finite or view.state.is_temporary_clone(stored.value.stack):
             continue
         if task.service not in kept_ids:
             last_stopped = find_last_stopped(view, stored.value).values()

@@ -14,6 +14,7 @@ from swarmlet.workloads.admission.change import DesiredChange, Initiator
 from swarmlet.workloads.admission.policies import commands
 from swarmlet.workloads.admission.policies.vulnerabilities import vulnerability_warnings
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.features.clones.clone_builders import create_clone
 from tests.features.scanning.scan_builders import JINJA, NEW, OLD, a_scanning_cluster, set_database, set_scan
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster
 from tests.workloads.controllers.policy_builders import parse_app, refusals_of
@@ -162,3 +163,14 @@ def test_only_new_findings_without_an_exception_alert() -> None:
     assert summaries() == ["web.app runs an image with newly published vulnerabilities: CVE-2019-10906"]
     allow(cluster, "CVE-2019-10906")
     assert summaries() == []
+
+
+def test_clone_of_a_rehearsal_does_not_repeat_the_alert() -> None:
+    cluster = a_scanning_cluster("warn")
+    cluster.deploy(parse_app(f"image: {NEW}").spec)
+    create_clone(cluster, "rehearsal--web-1a", parent="web", has_routes=False)
+
+    set_scan(cluster, NEW, JINJA, new=JINJA)
+
+    context = AlertContext(cluster.state, cluster.observed, NodeId("n1"), cluster.now, frozenset())
+    assert [condition.stack for condition in check_new_vulnerabilities(context)] == ["web"]

@@ -15,7 +15,7 @@ import type {
   UpdateView,
 } from "../src/api/schema";
 import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/format";
-import { nodeHealth, shouldServe, toneOf } from "../src/logic/health";
+import { isCounted, isTemporary, nodeHealth, shouldServe, toneOf } from "../src/logic/health";
 import { ANY_STACK, hasPermission } from "../src/logic/permissions";
 import { judgeSet, listDestinationKinds } from "../src/logic/backups";
 import {
@@ -271,6 +271,14 @@ test("other nodes are offered as a destination only where there are any", () => 
   const offersNodes = (count: number) =>
     listDestinationKinds(count).some(([kind, , obstacle]) => kind === "nodes" && !obstacle);
   deepEqual([1, 2].map(offersNodes), [false, true]);
+});
+
+test("the overview counts only production, and lists previews too", () => {
+  const services = [null, "preview", "rehearsal", "backup-test"].map(
+    (purpose) => ({ purpose, status: "starting", mode: "replicated" }) as ServiceView,
+  );
+  deepEqual(services.map(isCounted), [true, false, false, false]);
+  deepEqual(services.map(isTemporary), [false, false, true, true]);
 });
 
 test("a service that has finished or has no tasks counts neither as healthy nor as unhealthy", () => {

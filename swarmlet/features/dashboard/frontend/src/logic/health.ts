@@ -17,6 +17,10 @@ export const toneOf = (state: string): Tone => TONES.get(state) ?? "neutral";
 /** Rank a state for sorting: the most urgent is 0. */
 export const urgencyOf = (state: string) => ({ bad: 0, warn: 1, busy: 2, good: 3, neutral: 3 })[toneOf(state)];
 export const isJob = (service: ServiceView) => service.mode.endsWith("-job");
+/** Whether a stack or a service belongs to the clone of a rehearsal or a backup test, which the cluster will remove. */
+export const isTemporary = ({ purpose }: Pick<ServiceView, "purpose">) => !!purpose && purpose !== "preview";
+/** Whether a service counts towards the health of the cluster, as in `swarmlet status`. */
+export const isCounted = (service: ServiceView) => !service.purpose && shouldServe(service);
 /** Whether a service is meant to have ready tasks now. */
 export const shouldServe = (service: ServiceView) =>
   !isJob(service) && !["succeeded", "scheduled", "asleep", "scaled to 0", "stopped"].includes(service.status);

@@ -1,7 +1,7 @@
 /** The whole cluster on one page. It loads no tasks. */
 import { Card, Loaded, Page } from "../components/layout";
 import { Bar } from "../components/values";
-import { shouldServe } from "../logic/health";
+import { isCounted, isTemporary } from "../logic/health";
 import { Feed } from "../panels/Feed";
 import { Metrics } from "../panels/Metrics";
 import { Problems } from "../panels/Problems";
@@ -16,8 +16,8 @@ const RECENT_EVENTS = 6;
 export function OverviewPage() {
   const services = useApi("/v1/services");
   const nodes = useApi(can("read") && "/v1/nodes");
-  const items = services.data?.items;
-  const serving = items?.filter(shouldServe);
+  const items = services.data?.items.filter((service) => !isTemporary(service));
+  const serving = items?.filter(isCounted);
   const countTasks = (key: "ready" | "desired") => serving?.reduce((total, service) => total + service[key], 0);
   const cluster = status.value.data;
   // The table below also has the nodes that are still joining, and both must agree.
@@ -43,7 +43,7 @@ export function OverviewPage() {
         </div>
       )}
       <Problems services={items ?? []} nodes={listed ?? []} />
-      {!isEmpty && <Services services={services} />}
+      {!isEmpty && <Services services={{ ...services, data: items && { items } }} />}
       {can("read") && (
         <Card title="Nodes">
           <Loaded from={nodes}>{({ items }) => <NodeTable nodes={items} />}</Loaded>

@@ -10,7 +10,7 @@ import { Card, Empty, Facts, Loaded, Notice, Page, Tabs } from "../components/la
 import { Badge, Bar, Link, Links, Time } from "../components/values";
 import { deploymentUrl } from "../logic/deployments";
 import { formatCount, formatDate } from "../logic/format";
-import { shouldServe, toneOf, urgencyOf } from "../logic/health";
+import { isTemporary, shouldServe, toneOf, urgencyOf } from "../logic/health";
 import { ANY_STACK } from "../logic/permissions";
 import { matchesSearch } from "../logic/text";
 import { pageUrl } from "../logic/urls";
@@ -200,7 +200,7 @@ function StackCard({
             Runs deployment {stack.deployment}, <Time at={stack.deployed_at} />
           </>
         )}
-        {stack?.parent && ` · preview of ${stack.parent}`}
+        {stack?.parent && ` · ${(stack.purpose ?? "preview").replace("-", " ")} of ${stack.parent}`}
         {follow && !stack?.parent && `${stack ? " · " : ""}Git ${branchOf(follow) || "branch"}: ${follow.state}`}
       </small>
     </section>
@@ -239,7 +239,11 @@ export function StackPage({ id }: { id: string }) {
               </Deployments>
             ),
             Overview: stack && (
-              <Summary {...props} stack={stack} clones={clones.filter(({ parent }) => parent === id)} />
+              <Summary
+                {...props}
+                stack={stack}
+                clones={clones.filter((other) => other.parent === id && !isTemporary(other))}
+              />
             ),
             Compose: can("inspect", id) && (stack || !follow) && <Compose {...props} />,
             Git: <Git stack={id} follows={items} />,
@@ -331,7 +335,7 @@ function Summary({ name, stack, follow, clone, clones }: Props & { stack: StackV
             ),
             Commit: !!current?.commit && <Commit commit={current.commit} repository={follow?.repository} />,
             Branch: !!follow && <a href={pageUrl("stacks", name, "git")}>{branchOf(follow) || follow.repository}</a>,
-            "Preview of": !!clone && (
+            [clone && isTemporary(clone) ? "Rehearsal of" : "Preview of"]: !!clone && (
               <>
                 <Link to="stacks" id={clone.parent} />{" "}
                 <span class="muted">with the data of {formatDate(clone.data_at)}</span>
