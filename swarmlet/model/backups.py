@@ -17,6 +17,7 @@ from pydantic import Field, model_validator
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, StackName, VolumeId
 from swarmlet.model.secrets import Ciphertext
+from swarmlet.model.snapshot_names import name_backup_snapshot
 from swarmlet.model.texts import (
     EncryptedSpecText,
     EncryptedText,
@@ -38,8 +39,6 @@ NODES_URL = "nodes"
 """The URL of a repository that is stored on the cluster's own nodes."""
 REPOSITORIES_DIR = "_backups"
 """Where a node stores such repositories, within its volumes directory. No volume can have this id."""
-BACKUP_SNAPSHOT_PREFIX = "for-backup-"
-"""Nodes delete a volume snapshot with this prefix as soon as no run reads it."""
 REPOSITORY_NAME_PATTERN = r"^[a-z0-9][a-z0-9_-]{0,62}$"
 REPOSITORY_URL_PATTERN = (
     rf"^({NODES_URL}|(/\w[\w.~-]*)+"
@@ -345,7 +344,7 @@ class BackupRun(FrozenModel):
     @property
     def snapshot(self) -> str:
         """The name of the volume snapshot that the run reads."""
-        return BACKUP_SNAPSHOT_PREFIX + self.id
+        return name_backup_snapshot(self.id)
 
 
 class RestoreTestStep(StrEnum):

@@ -22,20 +22,6 @@ from swarmlet.model.texts import DriverOptions, EncryptedText, PublicLocation, P
 VOLUMES = "volumes/"
 VOLUME_OPERATIONS = "volume-operations/"
 VOLUME_COPIES_MAX = 3
-EXPORT_SNAPSHOT_PREFIX = "for-export-"
-"""Names a snapshot that a client is exporting. The node deletes it if the client fails to."""
-CLONE_SNAPSHOT_PREFIX = "for-clone-"
-"""Nodes take such a snapshot to fill a clone from it, and delete it afterwards."""
-DEPLOY_SNAPSHOT_PREFIX = "before-deployment-"
-REPLACED_SNAPSHOT_PREFIX = "before-epoch-"
-"""Names a snapshot of the data that a restore has replaced. The name ends with the new epoch."""
-DIVERGED_SNAPSHOT_PREFIX = "diverged-epoch-"
-"""Names the data with which a node has returned after its volume went on elsewhere. The name ends with its epoch."""
-POINT_SNAPSHOT_PREFIX = "point-"
-"""Names one of the periodic snapshots ("points in time") of a btrfs volume.
-
-The name ends with its Unix time, rounded up.
-"""
 SHORT_OF_SPACE_RESERVES = 2
 """Clones, then old snapshots, are dropped once the free space is less than this multiple of the disk's reserve."""
 RESERVE_SHARE = 0.1
@@ -169,7 +155,7 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     """The token of a migration that is copying the data elsewhere, or has done so. No task may use a locked volume."""
     last_loss: DataLoss | None = None
     restored_divergences: tuple[PublicName, ...] = ()
-    """The latest snapshots with `DIVERGED_SNAPSHOT_PREFIX` that a user has restored, and is no longer reminded of."""
+    """The latest snapshots of diverged data that a user has restored, and is no longer reminded of."""
     delivery: Delivery | None = None
     """The result of the last merge of a project directory into this volume."""
     is_external: bool = False

@@ -26,7 +26,6 @@ from swarmlet.main.features import load_features
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.objects import Drain
 from swarmlet.model.volumes import (
-    DEPLOY_SNAPSHOT_PREFIX,
     CopyRole,
     OperationStep,
     RestoreSource,
@@ -268,7 +267,7 @@ async def test_a_replicated_volume_moves_without_loss_and_keeps_what_a_failover_
 @pytest.mark.full
 @pytest.mark.skipif(os.geteuid() != 0, reason="btrfs needs root")
 async def test_the_snapshot_before_a_deployment_is_restored_after_its_node_is_lost(tmp_path: Path) -> None:
-    snapshot = f"{DEPLOY_SNAPSHOT_PREFIX}2"
+    snapshot = "before-deployment-2"
     async with three_agents(tmp_path) as trio:
         await replicate(trio)
         (trio.data(0) / "rows").write_bytes(b"before")

@@ -9,7 +9,6 @@ import pytest
 
 from lab.cluster import Agent, Cluster, eventually
 from lab.volumes import read_marker, volume_cluster, volumes_directory
-from swarmlet.model.volumes import DEPLOY_SNAPSHOT_PREFIX, POINT_SNAPSHOT_PREFIX
 from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, only_on
 
 pytestmark = pytest.mark.full
@@ -81,13 +80,13 @@ def test_no_snapshot_or_point_has_a_row_without_its_file(shop: Stack, is_btrfs: 
     for version in range(1, DEPLOYS + 1):
         deploy(version)
     if is_btrfs:
-        eventually("there are points", lambda: len(read_sets(POINT_SNAPSHOT_PREFIX)) >= POINTS, WITHIN_S, 2)
+        eventually("there are points", lambda: len(read_sets("point-")) >= POINTS, WITHIN_S, 2)
 
-    deploy_sets = read_sets(DEPLOY_SNAPSHOT_PREFIX)
+    deploy_sets = read_sets("before-deployment-")
     assert len(set(deploy_sets)) == DEPLOYS, "each deploy has a snapshot, and the writers have gone on in between"
     assert all(left_row and right_row for (_, left_row), (_, right_row) in deploy_sets)
     torn_sets = {}
-    for prefix in (DEPLOY_SNAPSHOT_PREFIX, POINT_SNAPSHOT_PREFIX):
+    for prefix in ("before-deployment-", "point-"):
         for (left_file, left_row), (right_file, right_row) in read_sets(prefix):
             if left_row > right_file or right_row > left_file:
                 torn_sets[prefix, left_file, left_row] = right_file, right_row

@@ -60,7 +60,6 @@ class BackupsComponent(AgentComponent):
         self._agent = agent
         self._cluster = cluster
         self._store = volumes.store
-        self._refresh = volumes.copies.refresh
         self._is_active = False
         serve = cluster.network.serve  # the lambdas load the handlers only at the first call
         serve(GRANT_RPC, lambda caller, request: self._controller.grant(caller, request))  # noqa: PLW0108
@@ -172,9 +171,7 @@ class BackupsComponent(AgentComponent):
         from swarmlet.features.backups.worker import BackupWorker
 
         cluster = self._cluster
-        return BackupWorker(
-            cluster.consensus, cluster.network, self._agent.outbound, self._store, self._containers, self._refresh
-        )
+        return BackupWorker(cluster.consensus, cluster.network, self._agent.outbound, self._store, self._containers)
 
     @cached_property
     def _server(self) -> "RepositoryServer":

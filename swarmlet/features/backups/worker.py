@@ -7,7 +7,7 @@ as the leader ends it, and starts again if the agent restarts.
 import asyncio
 import hashlib
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -40,7 +40,6 @@ from swarmlet.features.volumes.core.requests import require_volume
 from swarmlet.features.volumes.errors import PermanentError
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.backups import (
-    BACKUP_SNAPSHOT_PREFIX,
     ERROR_CHARACTERS_MAX,
     HOURLY_LEVEL,
     NODES_URL,
@@ -49,7 +48,7 @@ from swarmlet.model.backups import (
     Manifest,
     VolumeBackups,
 )
-from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
+from swarmlet.model.ids import NO_NODE, NodeId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
@@ -82,14 +81,11 @@ class BackupWorker:
         outbound: OutboundRules,
         store: VolumeStore,
         containers: dumps.Containers,
-        refresh: Callable[[VolumeId], None],
     ) -> None:
-        """`refresh` is called after a volume's snapshot has been deleted."""
         self._consensus = consensus
         self._network = network
         self._store = store
         self._containers = containers
-        self._refresh = refresh
         self._failed_restores = deque[tuple[str, NodeId]](maxlen=FAILED_RESTORES_MAX)
         """The latest failed attempts at a restore: the id of the operation, and the node of the copy."""
         self._outbound = outbound
@@ -98,7 +94,6 @@ class BackupWorker:
     async def run(self) -> None:
         """Keep one asyncio task for each backup run that the cluster state assigns to this node, until cancelled."""
         running: dict[tuple[str, bool], asyncio.Task[None]] = {}
-        previous_ids: set[str] | None = None  # the runs of the last round, or None in the first round
         async with asyncio.TaskGroup() as group:
             with subscribe_to_signals(self._consensus.replica.changed) as changed:
                 while True:
@@ -109,11 +104,6 @@ class BackupWorker:
                         running.pop(key).cancel()
                     for key in assignments.keys() - running.keys():
                         running[key] = group.create_task(self._run_and_report(assignments[key]))
-                    # Clean up at startup, and whenever a run has ended.
-                    needs_cleanup = previous_ids is None or not previous_ids.issubset(runs)
-                    if needs_cleanup:
-                        group.create_task(self._delete_leftover_snapshots())
-                    previous_ids = set(runs)
                     await changed.wait()
 
     async def restore(self, operation: VolumeOperation, ref: VolumeRef, progress: Progress) -> None:
@@ -312,22 +302,6 @@ class BackupWorker:
         if not snapshot:
             raise BackupFailed("restic did not report a snapshot")
         return snapshot, manifest
-
-    async def _delete_leftover_snapshots(self) -> None:
-        """Delete the temporary volume snapshots that ended backup runs have left on this node."""
-        try:
-            await self._consensus.read_barrier()
-            for volume_copy in (await self._store.list_copies()).values():
-                for snapshot in volume_copy.snapshots:
-                    name = snapshot.name
-                    if not name.startswith(BACKUP_SNAPSHOT_PREFIX):
-                        continue
-                    run_id = name.removeprefix(BACKUP_SNAPSHOT_PREFIX)
-                    if run_id not in self._find_own_runs():
-                        await self._store.delete_snapshot(volume_copy.id, name)
-                        self._refresh(volume_copy.id)
-        except SwarmletError as error:
-            log.warning("backup_leftovers_not_removed", error=str(error))
 
     # Restores
 

@@ -14,10 +14,11 @@ from swarmlet.model.clones import CLONES, Clone, CloneAllowance, CloneStep
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, stack_of
+from swarmlet.model.snapshot_names import name_clone_snapshot
 from swarmlet.model.spec import FILE_NAME_PATTERN, ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
-from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, MANAGED_CLASSES, RestoreSource, Volume
+from swarmlet.model.volumes import MANAGED_CLASSES, RestoreSource, Volume
 from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.policies.inheritance import find_restrictions_to_inherit
@@ -114,7 +115,7 @@ def plan_clone(
             remedy = f"wait, or run 'swarmlet restore {parent} --at now --as {name} --force'"
             raise refuse(name, f"the data of volume {volume.name} is not available: {remedy}")
         else:
-            snapshots[volume.name] = SnapshotSource(volume.node, f"{CLONE_SNAPSHOT_PREFIX}{state.revision}")
+            snapshots[volume.name] = SnapshotSource(volume.node, name_clone_snapshot(state.revision))
 
     clone = Clone(
         name=name,

@@ -24,8 +24,8 @@ from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.features.volumes.writers import Writers
 from swarmlet.model.clone_purposes import identify_original
 from swarmlet.model.ids import StackName, VolumeId
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.volumes import (
-    CLONE_SNAPSHOT_PREFIX,
     CopyRole,
     RestoreSourceKind,
     Volume,
@@ -238,7 +238,7 @@ class ActionRunner:
             snapshot = source.names[volume.name]
             origin = source.origins.get(volume.name)
             # A clone is filled from snapshots of the original volumes, which are taken only now.
-            if snapshot.startswith(CLONE_SNAPSHOT_PREFIX):
+            if find_snapshot_kind(snapshot) is SnapshotKind.CLONE:
                 await self._snapshot_origins(list(source.origins.values()), snapshot, progress)
             await store.copy_to_incoming(volume.ref, operation.id, snapshot=snapshot, origin=origin, progress=progress)
         else:

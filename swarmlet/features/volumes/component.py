@@ -26,7 +26,7 @@ from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.restorers import Restorers
 from swarmlet.features.volumes.server import VolumeServer
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
-from swarmlet.features.volumes.snapshots.collector import SnapshotKeeper
+from swarmlet.features.volumes.snapshots.collector import SnapshotCollector
 from swarmlet.features.volumes.snapshots.points import PointTaker
 from swarmlet.features.volumes.snapshots.space import SnapshotSpace
 from swarmlet.features.volumes.storage.mirroring import Forecast
@@ -82,7 +82,7 @@ class VolumesComponent(AgentComponent):
         self.changed = self.copies.context.changed
         """Set after a copy has changed on disk, such as when it has become the primary and can be mounted."""
         self._points = PointTaker(cluster.consensus, cluster.network, self.copies, sets)
-        self._keeper = SnapshotKeeper(cluster.consensus, self.copies, self._points)
+        self._collector = SnapshotCollector(cluster.consensus, self.copies, self._points)
         self._space = SnapshotSpace(cluster.consensus, self.copies, self._copy_space)
         VolumeServer(cluster.consensus, cluster.network, self.copies, self._space)  # registers its RPC handlers
 
@@ -109,7 +109,7 @@ class VolumesComponent(AgentComponent):
     def loops(self) -> list[Loop]:
         return [
             self.copies.run,
-            self._keeper.run,
+            self._collector.run,
             self._space.run,
             self._points.run,
             self.store.freezer.thaw_leftovers,
@@ -123,7 +123,7 @@ class VolumesComponent(AgentComponent):
 
     @override
     def problems(self) -> list[str]:
-        return self.copies.problems() + self._keeper.problems() + self._points.problems() + self.gossiped_problems()
+        return self.copies.problems() + self._collector.problems() + self._points.problems() + self.gossiped_problems()
 
     @override
     def gossiped_problems(self) -> list[str]:

@@ -21,7 +21,7 @@ from swarmlet.features.volumes.storage.copies import Copy, SyncSnapshot
 from swarmlet.features.volumes.storage.jobs import QUICK_JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.store import Usage, VolumeStore
 from swarmlet.model.ids import VolumeId
-from swarmlet.model.volumes import EXPORT_SNAPSHOT_PREFIX, CopyReport, CopyRole, OperationStep, SnapshotInfo
+from swarmlet.model.volumes import CopyReport, CopyRole, OperationStep, SnapshotInfo
 
 RECHECK_S = 30.0
 """How soon a node notices that an idle copy has vanished from its disk."""
@@ -35,8 +35,6 @@ MEASURE_SHARE = 0.002
 """A copy is measured for at most this share of the time."""
 USAGE_TOLERANCE = 0.05
 """A new measurement is published only if it differs from the last one by more than this fraction."""
-EXPORT_KEPT_S = 600.0
-"""The time that a client has to begin the download of an export's snapshot."""
 
 log = structlog.get_logger()
 
@@ -114,7 +112,6 @@ class CopyWorker:
             return await run_with_background(
                 self._work(),
                 self._measure_periodically(),
-                self._expire_exports(),
                 self._watch_first_start(),
                 self._fetch_deploy_snapshots(),
             )
@@ -346,26 +343,6 @@ class CopyWorker:
         if report != self.report:
             self.report = report
             self._context.publish(self._id, report)
-
-    async def _expire_exports(self) -> None:
-        """Delete the snapshots that killed exports have left. A download in progress keeps its files until it ends."""
-        previous_names = set[str]()
-        while True:
-            await asyncio.sleep(EXPORT_KEPT_S)
-            names = set[str]()
-            if self.copy and self._assignment.volume:
-                names = {info.name for info in self.copy.snapshots if info.name.startswith(EXPORT_SNAPSHOT_PREFIX)}
-            if operation := self._assignment.operation:
-                names.discard(operation.snapshot)
-
-            # A snapshot that the previous round saw too is at least `EXPORT_KEPT_S` old.
-            for name in names & previous_names:
-                try:
-                    await self._context.store.delete_snapshot(self._id, name)
-                except SwarmletError as error:
-                    log.warning("export_snapshot_not_removed", volume=self._id, error=str(error))
-                self.refresh()
-            previous_names = names
 
     async def _measure_periodically(self) -> None:
         """Measure the copy's size at intervals, which are longer for a copy that takes long to measure."""

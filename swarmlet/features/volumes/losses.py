@@ -11,8 +11,8 @@ from msgspec import Struct
 
 from swarmlet.features.backup_records.records import record_of, records_of
 from swarmlet.features.databases.table import has_unlogged_tables
-from swarmlet.features.volumes.snapshots.lifetimes import find_undo_names
-from swarmlet.model.backups import BACKUP_REPOSITORIES, BACKUP_SNAPSHOT_PREFIX, VOLUME_BACKUPS, Backup, VolumeBackups
+from swarmlet.features.volumes.snapshots.lifetimes import find_undo_names, is_temporary
+from swarmlet.model.backups import BACKUP_REPOSITORIES, VOLUME_BACKUPS, Backup, VolumeBackups
 from swarmlet.model.databases import identify_image
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import NO_NODE, NodeId, StackName
@@ -20,12 +20,10 @@ from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.objects import NodeStatus, Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.quantities import format_name_list, format_size, format_time
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, users_of
 from swarmlet.model.volumes import (
-    CLONE_SNAPSHOT_PREFIX,
-    DEPLOY_SNAPSHOT_PREFIX,
-    EXPORT_SNAPSHOT_PREFIX,
     MANAGED_CLASSES,
     CopyRole,
     SnapshotInfo,
@@ -34,9 +32,6 @@ from swarmlet.model.volumes import (
 )
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available, is_data_lost, is_missing, node_name
-
-TEMPORARY_PREFIXES = (BACKUP_SNAPSHOT_PREFIX, CLONE_SNAPSHOT_PREFIX, EXPORT_SNAPSHOT_PREFIX)
-"""The snapshots that exist only while they are being copied. Users cannot choose these names."""
 
 
 class Measurement(Struct, frozen=True):
@@ -88,12 +83,11 @@ def list_deletion_losses(inputs: ReconcileInput, volume: Volume, measurement: Me
 
 def describe_snapshot_loss(state: ClusterState, volume: Volume, snapshot: str) -> Loss:
     """Return the loss of one snapshot. No other copy has the data of that moment."""
-    is_temporary = snapshot.startswith(TEMPORARY_PREFIXES)
     return Loss(
         kind=LossKind.SNAPSHOT,
         subject=f"{volume.name}@{snapshot}",
         text=f"Snapshot {snapshot} of volume {volume.name} is deleted.",
-        is_only_copy=not (is_temporary or is_disposable(state, volume.stack)),
+        is_only_copy=not (is_temporary(snapshot) or is_disposable(state, volume.stack)),
     )
 
 
@@ -192,7 +186,7 @@ def describe_retained_data(state: ClusterState, observed: ObservedState) -> dict
     names = {stored.value.id: name for name, stored in state.volumes.items()}
     for node, observed_node in observed.nodes.items():
         for id_, report in observed_node.volumes.items():
-            has_snapshots = any(not info.name.startswith(BACKUP_SNAPSHOT_PREFIX) for info in report.snapshots)
+            has_snapshots = any(find_snapshot_kind(info.name) is not SnapshotKind.BACKUP for info in report.snapshots)
             if id_ in names and (has_snapshots or (report.role is CopyRole.STALE and report.has_data)):
                 descriptions[node].append(f"snapshots or former data of volume {names[id_]}")
     return dict(descriptions)
@@ -230,7 +224,9 @@ def list_retained_losses(inputs: ReconcileInput, node: NodeId) -> Iterator[Loss]
         volume = stored.value
         earlier_data = _name_earlier_data(inputs, volume, [node], unless_on=other_nodes)
         # Like points in time, the snapshots before deployments expire by themselves.
-        if expiring_data := _select_expiring(state, volume, earlier_data):
+        report = inputs.observed.copy_report(node, volume.id)
+        expiring_names = _select_expiring(state, volume, report.snapshots if report else ())
+        if expiring_data := [data for data in earlier_data if data in expiring_names]:
             text = (
                 f"The deployments of {volume.stack} that were made while {volume.name} was on {name} can no longer be "
                 f"undone with 'swarmlet restore --before'. The cluster loses {format_name_list(expiring_data)}."
@@ -242,7 +238,6 @@ def list_retained_losses(inputs: ReconcileInput, node: NodeId) -> Iterator[Loss]
             subject = f"snapshots of {volume.name}"
             yield Loss(kind=LossKind.SNAPSHOT, subject=subject, text=text, is_only_copy=is_lasting)
         # Periodic snapshots are on every primary and expire by themselves, so they do not hold a node.
-        report = inputs.observed.copy_report(node, volume.id)
         if report and report.points:
             text = f"The cluster loses the points in time of {volume.name} that are on {name}."
             yield Loss(kind=LossKind.SNAPSHOT, subject=f"points in time of {volume.name}", text=text)
@@ -264,17 +259,17 @@ def list_retained_losses(inputs: ReconcileInput, node: NodeId) -> Iterator[Loss]
             yield Loss(kind=LossKind.BACKUP, subject=subject, text=text, is_only_copy=is_needed)
 
 
-def _select_expiring(state: ClusterState, volume: Volume, earlier_data: Iterable[str]) -> list[str]:
-    """Return the deploy snapshots among `_name_earlier_data`, except for those that a failed release still needs."""
+def _select_expiring(state: ClusterState, volume: Volume, snapshots: Iterable[SnapshotInfo]) -> set[str]:
+    """Name the deploy snapshots as `_name_earlier_data` does, except for those that a failed release still needs."""
     current = state.current_deployment(volume.stack)
     needed_names = set[str]()
     if current is not None:
         # A rollback of the code may be healthy, but leaves the data as the undone deployment has converted it.
         is_code_rollback = current.value.is_rollback and not current.value.is_restore
         if is_code_rollback or current.value.status is not DeploymentStatus.HEALTHY:
-            needed_names = set(map(_name_snapshot, find_undo_names(state, volume.stack)))
-    deploy_snapshots = [data for data in earlier_data if data.startswith(_name_snapshot(DEPLOY_SNAPSHOT_PREFIX))]
-    return [data for data in deploy_snapshots if data not in needed_names]
+            needed_names = find_undo_names(state, volume.stack)
+    deploy_names = [info.name for info in snapshots if find_snapshot_kind(info.name) is SnapshotKind.DEPLOY]
+    return {_name_snapshot(name) for name in deploy_names if name not in needed_names}
 
 
 def _name_snapshot(name: str) -> str:
@@ -304,7 +299,7 @@ def _name_earlier_data(
         if report is None:
             continue
         for info in report.snapshots:
-            if info not in copied_snapshots and not info.name.startswith(TEMPORARY_PREFIXES):
+            if info not in copied_snapshots and not is_temporary(info.name):
                 names.add(_name_snapshot(info.name))
         if report.role is CopyRole.STALE and report.has_data:
             names.add(f"its content of epoch {report.epoch}")

@@ -12,7 +12,7 @@ import structlog
 
 from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import write_atomically
-from swarmlet.model.volumes import DEPLOY_SNAPSHOT_PREFIX
+from swarmlet.model.snapshot_names import SnapshotKind, SnapshotName, parse_snapshot_name
 
 OLD_DEPLOY_SNAPSHOT_PREFIX = "before-revision-"
 USER_SNAPSHOT_PREFIX = "before_deployment-"
@@ -28,10 +28,9 @@ log = structlog.get_logger()
 def convert_snapshot_name(name: str) -> str:
     """Return the present name of one of version 1's snapshots."""
     if name.startswith(OLD_DEPLOY_SNAPSHOT_PREFIX):
-        return DEPLOY_SNAPSHOT_PREFIX + name.removeprefix(OLD_DEPLOY_SNAPSHOT_PREFIX)
-    if name.startswith(DEPLOY_SNAPSHOT_PREFIX):
-        return USER_SNAPSHOT_PREFIX + name.removeprefix(DEPLOY_SNAPSHOT_PREFIX)
-    return name
+        return str(SnapshotName(SnapshotKind.DEPLOY, name.removeprefix(OLD_DEPLOY_SNAPSHOT_PREFIX)))
+    kind, suffix = parse_snapshot_name(name)
+    return USER_SNAPSHOT_PREFIX + suffix if kind is SnapshotKind.DEPLOY else name
 
 
 def convert_markers(volumes_dir: Path) -> None:

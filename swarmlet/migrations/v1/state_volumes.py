@@ -13,7 +13,6 @@ from swarmlet.migrations.v1.state_objects import Plain, PlainObjects, blame, dro
 from swarmlet.migrations.v1.state_specs import encrypt_driver_options
 from swarmlet.model.backups import (
     BACKUP_REPOSITORIES,
-    BACKUP_SNAPSHOT_PREFIX,
     RESTORE_TESTS,
     VOLUME_BACKUPS,
     RepositoryAccess,
@@ -24,7 +23,8 @@ from swarmlet.model.encrypted_fields import convert_sensitive_texts
 from swarmlet.model.frozen import decode
 from swarmlet.model.ids import NO_NODE
 from swarmlet.model.objects import SERVICES
-from swarmlet.model.volumes import DEPLOY_SNAPSHOT_PREFIX, VOLUME_OPERATIONS, VOLUMES, OperationStep, VolumeOptions
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
+from swarmlet.model.volumes import VOLUME_OPERATIONS, VOLUMES, OperationStep, VolumeOptions
 
 SAME_ROUND_S = 3600.0
 """Backups of a stack's different volumes that are at most this far apart come from one round of its schedule."""
@@ -77,7 +77,7 @@ def _convert_operation(objects: PlainObjects, operation: Plain) -> None:
         source["names"] = {volume: convert_snapshot_name(name) for volume, name in source.get("names", {}).items()}
     operation["snapshot"] = convert_snapshot_name(operation.get("snapshot", ""))
 
-    is_repeated = operation["snapshot"].startswith((DEPLOY_SNAPSHOT_PREFIX, BACKUP_SNAPSHOT_PREFIX))
+    is_repeated = find_snapshot_kind(operation["snapshot"]) in (SnapshotKind.DEPLOY, SnapshotKind.BACKUP)
     if is_repeated and is_unfinished(operation):
         operation.update(step=OperationStep.FAILED, is_cancelled=True, error="an upgrade has interrupted it")
         for volume in objects[VOLUMES].values():

@@ -8,7 +8,6 @@ from swarmlet.features.deployments.undo.rollback_requests import (
     choose_service_target,
     find_repeated_rollback,
 )
-from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
 from swarmlet.model.deployments import SPECS, DeploymentStatus
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.service.job import JobPolicy
@@ -185,7 +184,7 @@ def test_deploy_waits_for_the_slow_snapshot_of_a_backup(cluster: Releases) -> No
     cluster.release(*migrated("1"), service("postgres:17", has_volume=True))
     begin_move(cluster, step=OperationStep.PREPARING, kind=OperationKind.SNAPSHOT)
     (operation,) = cluster.state.volume_operations.values()
-    assert cluster.commit(operation.build_update(snapshot=f"{BACKUP_SNAPSHOT_PREFIX}1"))
+    assert cluster.commit(operation.build_update(snapshot="for-backup-1"))
 
     cluster.release(*migrated("2"), service("postgres:17", has_volume=True), takes_snapshot=True)
     cluster.now += 2 * SNAPSHOT_WAIT_S

@@ -10,6 +10,7 @@ from swarmlet.features.diagnosis.core.facts import DiagnosisScope
 from swarmlet.features.diagnosis.core.findings import find_root_causes
 from swarmlet.features.diagnosis.gathering.local_facts import collect_local_facts
 from swarmlet.features.nodes.views import find_nodes
+from swarmlet.features.volumes.commands.transfers import _has_snapshot
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.operations import build_failure, build_success
 from swarmlet.features.volumes.schema import VolumeView
@@ -308,3 +309,11 @@ def test_a_volume_is_not_ready_while_its_node_was_never_heard_from() -> None:
 
     assert view_of(cluster).state == "unknown"
     assert "volume web_data is on n2, which does not respond" in volume_problems(snapshot_of(cluster), ADMIN)
+
+
+def test_an_export_s_dry_run_finds_a_point_in_time_by_its_name() -> None:
+    cluster = running()
+    report(cluster, points=(60,))
+
+    assert _has_snapshot(view_of(cluster), "point-60")
+    assert not _has_snapshot(view_of(cluster), "point-61")

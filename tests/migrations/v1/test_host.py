@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 from swarmlet.cluster.pki.trust_file import BadTrustFile, load_trust_bundle
-from swarmlet.features.volumes.snapshots.lifetimes import select_expired
+from swarmlet.features.volumes.snapshots.lifetimes import CollectionFacts, select_expired
 from swarmlet.features.volumes.storage import disk
 from swarmlet.features.volumes.storage.marker import Marker
 from swarmlet.migrations.v1 import COMMIT, host, markers
-from swarmlet.model.volumes import SnapshotInfo, VolumeOptions
+from swarmlet.model.state import ClusterState
+from swarmlet.model.volumes import SnapshotInfo, Volume, VolumeOptions
 from swarmlet.node.config import Config
 from swarmlet.node.config.live import load_applied_config
 from swarmlet.node.config.loader import ConfigFile
@@ -103,7 +104,10 @@ def test_only_the_snapshots_of_deployments_get_their_prefix_and_expire(tmp_path:
 
     assert list_snapshot_names(config) == PRESENT_NAMES
     snapshots = [SnapshotInfo(name=name, created_at=0.0, epoch=1) for name in PRESENT_NAMES[:2]]
-    assert select_expired(snapshots, VolumeOptions(), now=1e9) == ["before-deployment-3-45"]
+    volume = Volume(name="db", id="db", stack="shop", node="n1", created_at=0)
+    assert select_expired(CollectionFacts(ClusterState(), volume, snapshots, 1e9, VolumeOptions())) == [
+        "before-deployment-3-45"
+    ]
 
 
 def test_a_renamed_snapshot_takes_no_name_that_is_in_use(tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ from swarmlet.features.volumes.commands.operations import NodeOption
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.model.deployments import DeploymentStatus, RestorePointKind, name_saved_data
 from swarmlet.model.losses import fingerprint_losses
-from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX
+from swarmlet.model.snapshot_names import name_replaced_data
 
 NOW = "now"
 
@@ -192,7 +192,7 @@ def _refuse_possible_repeat(client: ApiClient, volume: str) -> None:
         if view.name != volume or view.state == "unavailable" or not view.is_restored:
             continue
         for snapshot in view.snapshots:
-            if snapshot.name == f"{REPLACED_SNAPSHOT_PREFIX}{view.epoch}":
+            if snapshot.name == name_replaced_data(view.epoch):
                 cause = f"The content of {volume} was already replaced at {format_time(snapshot.created_at, 'second')}"
                 remedy = "To replace it once more, name an exact time or ID, or pass --again"
                 raise ActionFailed("AlreadyRestored", f"Nothing was restored. {cause}. {remedy}.")

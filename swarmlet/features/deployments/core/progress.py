@@ -22,7 +22,6 @@ from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures, volumes_of
 from swarmlet.features.volumes.core.progress import Decisions, advance_jointly, is_prepared
 from swarmlet.features.volumes.core.requests import build_snapshot_set
-from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
 from swarmlet.model.deployments import (
     SAVED_DATA,
     Deployment,
@@ -36,9 +35,10 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_time
 from swarmlet.model.revisions import REASON_CHARS_MAX
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind, name_replaced_data
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
-from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, OperationKind, OperationStep, VolumeOperation
+from swarmlet.model.volumes import OperationKind, OperationStep, VolumeOperation
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import login_changes
@@ -411,7 +411,7 @@ def _start_snapshots(inputs: ReconcileInput, stored: Versioned[Deployment]) -> T
 def _list_copy_times(inputs: ReconcileInput, deployment: Deployment) -> Iterator[float]:
     """Yield the time at which each move, conversion or backup snapshot of the stack ended, or now if it has not."""
     for operation in (stored.value for stored in inputs.state.volume_operations.values()):
-        is_copy = operation.kind is OperationKind.MOVE or operation.snapshot.startswith(BACKUP_SNAPSHOT_PREFIX)
+        is_copy = operation.kind is OperationKind.MOVE or find_snapshot_kind(operation.snapshot) is SnapshotKind.BACKUP
         if is_copy and operation.step is not OperationStep.FAILED and operation.stack == deployment.stack:
             yield operation.step_since if operation.is_finished else inputs.now
 
@@ -509,7 +509,7 @@ def _advance_restore(
     for operation in replacements:
         for volume in volumes_of(inputs.state, operation):
             if volume.is_provisioned:
-                name = f"{REPLACED_SNAPSHOT_PREFIX}{operation.next_ref(volume.ref).epoch}"
+                name = name_replaced_data(operation.next_ref(volume.ref).epoch)
                 replaced[volume.name] = SnapshotRef(volume=volume.id, name=name)
     notes = stored.value.notes
     why = "its data was restored"

@@ -4,9 +4,10 @@ from collections.abc import Iterable
 
 from swarmlet.features.volumes.core.requests import build_database_conversion
 from swarmlet.model.deployments import Deployment, SnapshotRef
+from swarmlet.model.snapshot_names import name_replaced_data
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import find_converted_volume
-from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, VolumeOperation
+from swarmlet.model.volumes import VolumeOperation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 
@@ -31,6 +32,6 @@ def list_old_copies(operations: Iterable[VolumeOperation]) -> dict[str, Snapshot
     snapshots = {}
     for operation in operations:
         for ref in operation.volumes:
-            name = f"{REPLACED_SNAPSHOT_PREFIX}{operation.next_ref(ref).epoch}"
+            name = name_replaced_data(operation.next_ref(ref).epoch)
             snapshots[ref.name] = SnapshotRef(volume=ref.id, name=name)
     return snapshots

@@ -32,13 +32,10 @@ from swarmlet.model.deployments import (
 )
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.quantities import format_time
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind, name_point
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_stack_volumes
 from swarmlet.model.volumes import (
-    DEPLOY_SNAPSHOT_PREFIX,
-    DIVERGED_SNAPSHOT_PREFIX,
-    POINT_SNAPSHOT_PREFIX,
-    REPLACED_SNAPSHOT_PREFIX,
     SnapshotInfo,
     Volume,
 )
@@ -58,10 +55,10 @@ UNSETTLED_STATUSES = (
 """The statuses in which a deployment's new tasks may have begun to convert the data, and not finished."""
 SET_ASIDE_KINDS = (RestorePointKind.REPLACED, RestorePointKind.DIVERGED)
 """The kinds of data from which the present data does not descend."""
-KINDS_BY_PREFIX = {
-    DEPLOY_SNAPSHOT_PREFIX: RestorePointKind.SNAPSHOT,
-    REPLACED_SNAPSHOT_PREFIX: RestorePointKind.REPLACED,
-    DIVERGED_SNAPSHOT_PREFIX: RestorePointKind.DIVERGED,
+RESTORE_POINT_KINDS = {
+    SnapshotKind.DEPLOY: RestorePointKind.SNAPSHOT,
+    SnapshotKind.REPLACED: RestorePointKind.REPLACED,
+    SnapshotKind.DIVERGED: RestorePointKind.DIVERGED,
 }
 
 
@@ -450,7 +447,7 @@ def _list_unrecorded_snapshots(
     points = dict[str, RestorePoint]()
     for volume in state.volumes_of_stack(history.stack):
         for node, info in _list_reported_snapshots(inputs, volume):
-            kind = next((kind for prefix, kind in KINDS_BY_PREFIX.items() if info.name.startswith(prefix)), None)
+            kind = RESTORE_POINT_KINDS.get(find_snapshot_kind(info.name))
             if kind is None or (volume.name, info.name) in recorded:
                 continue
             # The replaced data of one operation has a name for each volume's epoch, but one set id.
@@ -538,7 +535,7 @@ def _list_points_in_time(inputs: ReconcileInput, stack: StackName, history: Hist
         if not names or not holders.keys() >= set(names) or _has_lost_volume(state, history, time):
             continue
 
-        snapshot = f"{POINT_SNAPSHOT_PREFIX}{time}"
+        snapshot = name_point(time)
         volumes = {name: SavedVolume(snapshot, holders[name]) for name in names}
         status = _find_status(deployment, time)
         point = RestorePoint(snapshot, stack, RestorePointKind.POINT, time, volumes, deployment, status)

@@ -39,7 +39,7 @@ from swarmlet.features.volumes.endpoints import (
 )
 from swarmlet.features.volumes.schema import VolumeImportRequest, VolumeOperationView, VolumeView
 from swarmlet.model.quantities import format_size
-from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX
+from swarmlet.model.snapshot_names import name_point
 
 NewVolumeArgument = Annotated[
     str, typer.Argument(metavar="VOLUME", help="The name. Compose calls the volume 'data' of stack 'shop' shop_data.")
@@ -126,7 +126,7 @@ def _find_volume(client: ApiClient, name: str) -> VolumeView | None:
 
 
 def _has_snapshot(volume: VolumeView, name: str) -> bool:
-    points = [f"{POINT_SNAPSHOT_PREFIX}{time}" for time in volume.points_in_time]
+    points = [name_point(int(time)) for time in volume.points_in_time]
     return name in points or any(snapshot.name == name and snapshot.is_available for snapshot in volume.snapshots)
 
 

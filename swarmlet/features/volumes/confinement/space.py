@@ -36,8 +36,9 @@ from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import StackName, VolumeId, stack_of
 from swarmlet.model.observed import ExceededLimit, LimitKind
 from swarmlet.model.quantities import format_size
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.state import ClusterState
-from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, Volume, VolumeClass, compute_reserve_bytes, is_short_of_space
+from swarmlet.model.volumes import Volume, VolumeClass, compute_reserve_bytes, is_short_of_space
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
 
@@ -359,7 +360,7 @@ class CopySpace:
             await self._store.delete(volume_id)
             if operation and (source := operation.restore_from):
                 for name, origin in source.origins.items():
-                    if source.names[name].startswith(CLONE_SNAPSHOT_PREFIX):
+                    if find_snapshot_kind(source.names[name]) is SnapshotKind.CLONE:
                         await self._store.delete_snapshot(origin.id, source.names[name])
 
     async def _remove_if_unused(self, copy: str) -> None:

@@ -7,10 +7,10 @@ from msgspec import Struct
 from swarmlet.features.volumes.core.operations import deleted_volumes, find_origins
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.observed import Liveness, ObservedState
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, find_initializing_volumes
 from swarmlet.model.volumes import (
-    DEPLOY_SNAPSHOT_PREFIX,
     MANAGED_CLASSES,
     CopyRole,
     OperationKind,
@@ -183,7 +183,7 @@ def may_fetch_deploy_snapshot(state: ClusterState, node: NodeId, caller: NodeId,
     # Until its operation has ended, another attempt may replace the snapshot.
     operation = state.operation_of(stored.value)
     is_final = operation is None or operation.snapshot != name
-    return is_final and name.startswith(DEPLOY_SNAPSHOT_PREFIX) and caller in stored.value.replica_nodes
+    return is_final and find_snapshot_kind(name) is SnapshotKind.DEPLOY and caller in stored.value.replica_nodes
 
 
 def may_fetch_snapshot(state: ClusterState, node: NodeId, caller: NodeId, ref: VolumeRef, snapshot: str) -> bool:

@@ -18,9 +18,8 @@ from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.operations import ERROR_CHARACTERS_MAX
 from swarmlet.features.volumes.core.points import list_points
 from swarmlet.features.volumes.storage.copies import CREATE, Copy, SyncSnapshot
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.volumes import (
-    CLONE_SNAPSHOT_PREFIX,
-    POINT_SNAPSHOT_PREFIX,
     CopyReport,
     CopyRole,
     OperationKind,
@@ -218,7 +217,7 @@ class CopyPlanner:
 
         if copy:
             # Periodic snapshots ("points") are reported only by their times, which keeps the report small.
-            named = [info for info in copy.snapshots if not info.name.startswith(POINT_SNAPSHOT_PREFIX)]
+            named = [info for info in copy.snapshots if find_snapshot_kind(info.name) is not SnapshotKind.POINT]
             named.sort(key=lambda info: info.created_at)
             fields |= {
                 "epoch": copy.epoch,
@@ -398,11 +397,11 @@ def _plan_cleanup(assignment: Assignment, volume: Volume, copy: Copy) -> Action 
         if not may_be_only_copy:
             return Action(ActionKind.DISCARD_INCOMING, volume.epoch, incoming.operation)
 
+    # An operation releases the snapshots that it has failed to take. That is an action, so that it cannot overlap a
+    # later operation that takes the same name. `snapshots.collector` deletes all others.
     for name in copy.partial_snapshots:
-        # Periodic snapshots and those for clones belong to no operation. `snapshot_keeper` removes their remains.
-        is_automatic = name.startswith((POINT_SNAPSHOT_PREFIX, CLONE_SNAPSHOT_PREFIX))
         is_being_taken = operation is not None and name == operation.snapshot
-        if not is_automatic and not is_being_taken:
+        if find_snapshot_kind(name).is_taken_by_operation and not is_being_taken:
             return Action(ActionKind.DISCARD_SNAPSHOT, volume.epoch, name)
     for info in copy.snapshots:
         if info.set_id in assignment.failed_sets:

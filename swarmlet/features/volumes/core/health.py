@@ -10,10 +10,10 @@ from swarmlet.features.volumes.core.operations import describe_operation, find_f
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
 from swarmlet.model.quantities import format_name_list, format_size, format_time
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import (
-    DIVERGED_SNAPSHOT_PREFIX,
     CopyReport,
     CopyRole,
     OperationKind,
@@ -115,7 +115,7 @@ def describe_diverged_data(inputs: ReconcileInput, volume: Volume) -> Iterator[s
     for node in sorted(inputs.state.nodes):
         report = live_report(inputs, node, volume)
         for info in report.snapshots if report else ():
-            if info.name.startswith(DIVERGED_SNAPSHOT_PREFIX) and info.name not in volume.restored_divergences:
+            if find_snapshot_kind(info.name) is SnapshotKind.DIVERGED and info.name not in volume.restored_divergences:
                 yield (
                     f"{node_name(inputs.state, node)} has returned with writes that volume {name} may lack, up to "
                     f"{format_time(info.created_at, 'second')}. Go back to them with 'swarmlet restore --volume {name} "

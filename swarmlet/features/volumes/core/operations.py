@@ -11,11 +11,11 @@ from msgspec import Struct
 
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.ids import VolumeId
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import (
-    DIVERGED_SNAPSHOT_PREFIX,
     VOLUME_OPERATIONS,
     VOLUMES,
     DataLoss,
@@ -132,7 +132,7 @@ def build_success(
             # the files that the restored data lacks.
             changes["delivery"] = None
             source = operation.restore_from.names.get(volume.name, "") if operation.restore_from else ""
-            if source.startswith(DIVERGED_SNAPSHOT_PREFIX):
+            if find_snapshot_kind(source) is SnapshotKind.DIVERGED:
                 changes["restored_divergences"] = (*volume.restored_divergences, source)[-RESTORED_DIVERGENCES_MAX:]
         if losses and volume.name in losses:
             changes["last_loss"] = losses[volume.name]

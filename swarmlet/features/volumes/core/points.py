@@ -9,9 +9,10 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, find_initializing_volumes, list_stack_volumes
-from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, SnapshotInfo, Volume, VolumeClass, VolumeRef
+from swarmlet.model.volumes import SnapshotInfo, Volume, VolumeClass, VolumeRef
 
 
 class PointPlan(Struct, frozen=True):
@@ -70,5 +71,5 @@ def can_take_point(state: ClusterState, plan: PointPlan) -> bool:
 
 def list_points(snapshots: Iterable[SnapshotInfo]) -> list[SnapshotInfo]:
     """Return the points in time among a volume's snapshots, oldest first."""
-    points = [info for info in snapshots if info.name.startswith(POINT_SNAPSHOT_PREFIX)]
+    points = [info for info in snapshots if find_snapshot_kind(info.name) is SnapshotKind.POINT]
     return sorted(points, key=lambda info: info.created_at)

@@ -18,9 +18,9 @@ from swarmlet.features.volumes.core.operations import (
     find_set_operations,
     volumes_of,
 )
-from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NODES, Task
+from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, merge_all
 from swarmlet.model.volume_claims import tasks_using, writes_to
 from swarmlet.model.volumes import (
@@ -124,7 +124,7 @@ class _Progress:
             return self._decide_deletion()
         if tuple(volume.ref for volume in self._volumes) != operation.volumes:
             # The snapshot of a backup gives way, which is no fault.
-            self._is_cancelled = operation.snapshot.startswith(BACKUP_SNAPSHOT_PREFIX)
+            self._is_cancelled = find_snapshot_kind(operation.snapshot) is SnapshotKind.BACKUP
             return self._fail("its volumes were changed by another request")
         if error := self._find_reported_error() or self._find_partner_error():
             return self._fail(error)

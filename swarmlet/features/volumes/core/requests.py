@@ -19,20 +19,16 @@ from swarmlet.features.volumes.core.operations import (
     new_operation,
     start_operation,
 )
-from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
 from swarmlet.model.ids import NO_NODE, NodeId, StackName, VolumeId
 from swarmlet.model.objects import SERVICES, STACKS, TASKS
 from swarmlet.model.quantities import format_name_list
+from swarmlet.model.snapshot_names import find_reserved_prefix, name_point
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, build_write
 from swarmlet.model.volume_claims import VolumeUsage, placement_group, users_of
 from swarmlet.model.volumes import (
-    CLONE_SNAPSHOT_PREFIX,
     CLUSTER_VOLUME_NAME_PATTERN,
-    DEPLOY_SNAPSHOT_PREFIX,
-    EXPORT_SNAPSHOT_PREFIX,
     MANAGED_CLASSES,
-    POINT_SNAPSHOT_PREFIX,
     VOLUME_OPERATIONS,
     VOLUMES,
     CopyReport,
@@ -68,13 +64,6 @@ NAME_CHARACTERS_MAX = 200
 SNAPSHOT_NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 SNAPSHOTS_MAX = 100
 """The limit per volume and node. It exists because each node gossips the names of its snapshots."""
-RESERVED_PREFIXES = (
-    BACKUP_SNAPSHOT_PREFIX,
-    EXPORT_SNAPSHOT_PREFIX,
-    CLONE_SNAPSHOT_PREFIX,
-    DEPLOY_SNAPSHOT_PREFIX,
-    POINT_SNAPSHOT_PREFIX,
-)
 DEFAULT_OPTIONS = VolumeOptions()
 
 
@@ -208,7 +197,7 @@ def list_snapshots_and_points(report: CopyReport | None) -> list[SnapshotInfo]:
         return []
     snapshots = list(report.snapshots)
     for time in report.points:
-        name = f"{POINT_SNAPSHOT_PREFIX}{time}"
+        name = name_point(time)
         snapshots.append(SnapshotInfo(name=name, created_at=time, epoch=report.epoch, set_id=name))
     return snapshots
 
@@ -261,10 +250,10 @@ def build_snapshot(
     inputs: ReconcileInput, names: Sequence[str], snapshot: str, *, is_temporary: bool = False
 ) -> NewOperation:
     """Take a snapshot of volumes on one node, at one instant. Their writers may be frozen briefly."""
-    for prefix in RESERVED_PREFIXES:
-        if not is_temporary and snapshot.startswith(prefix):
-            message = f"the prefix '{prefix}' is reserved for temporary snapshots: choose another name"
-            raise _refusal(names[0], message, RefusalKind.INVALID)
+    prefix = find_reserved_prefix(snapshot)
+    if prefix and not is_temporary:
+        message = f"the prefix '{prefix}' is reserved for temporary snapshots: choose another name"
+        raise _refusal(names[0], message, RefusalKind.INVALID)
 
     first, *others = build_snapshot_set(inputs, names, snapshot)
     if others:

@@ -28,7 +28,8 @@ from swarmlet.features.volumes.routes.volumes import (
 )
 from swarmlet.features.volumes.schema import VolumeImportRequest, VolumeOperationView
 from swarmlet.model.access import Permission
-from swarmlet.model.volumes import EXPORT_SNAPSHOT_PREFIX, OperationStep, RestoreSource, RestoreSourceKind
+from swarmlet.model.snapshot_names import name_export_snapshot
+from swarmlet.model.volumes import OperationStep, RestoreSource, RestoreSourceKind
 from swarmlet.node.exec.frames import SessionFailed
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
@@ -84,7 +85,7 @@ async def upload_archive(call: Call) -> web.Response:
 async def start_export(call: Call) -> VolumeOperationView:
     """Take a snapshot to download within ten minutes and then delete. Also requires the `deploy` permission."""
     name = call.path["volume"]
-    snapshot = EXPORT_SNAPSHOT_PREFIX + secrets.token_hex(4)
+    snapshot = name_export_snapshot(secrets.token_hex(4))
     return await start_operation(
         call, lambda inputs: builders.build_snapshot(inputs, [name], snapshot, is_temporary=True)
     )

@@ -1,11 +1,11 @@
-"""A node's upkeep of its volumes: the expiry of snapshots, and size limits.
+"""The collector, which deletes a node's expired and abandoned snapshots by `lifetimes.py`, and renews size limits.
 
 None of it is recorded in the cluster state, so it goes on without a leader, and adds nothing to the Raft log.
 """
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from math import inf
 
@@ -16,15 +16,18 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.copy_worker import CopyWorker
 from swarmlet.features.volumes.local_copies import LocalCopies
-from swarmlet.features.volumes.snapshots.lifetimes import find_undo_names, list_snapshots_in_use, select_expired
+from swarmlet.features.volumes.snapshots.lifetimes import (
+    CollectionFacts,
+    select_expired,
+)
 from swarmlet.features.volumes.snapshots.points import PointTaker
+from swarmlet.features.volumes.storage.copies import Copy
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.volumes import (
-    CLONE_SNAPSHOT_PREFIX,
-    POINT_SNAPSHOT_PREFIX,
     CopyRole,
     Volume,
     VolumeClass,
+    VolumeOperation,
     VolumeRef,
 )
 
@@ -35,8 +38,8 @@ LIMIT_RENEWAL_S = 3600.0
 log = structlog.get_logger()
 
 
-class SnapshotKeeper:
-    """Expires the automatic snapshots of this node's copies."""
+class SnapshotCollector:
+    """Deletes the snapshots whose lifetime has ended. Copies have workers only once the node's state is current."""
 
     def __init__(self, consensus: Consensus, copies: LocalCopies, points: PointTaker) -> None:
         self._consensus = consensus
@@ -45,6 +48,8 @@ class SnapshotKeeper:
         self._store = copies.context.store
         self._errors: dict[tuple[VolumeId, str], tuple[float, str]] = {}
         """The monotonic time and the message of each failure, by volume and purpose."""
+        self._idle_since: dict[VolumeId, dict[str, float]] = {}
+        """By volume and name: the monotonic time at which a snapshot was first seen without its operation."""
         self._limits: dict[VolumeId, tuple[VolumeRef, int, bool, float]] = {}
         """Each volume's last quota: its epoch, the size in bytes, whether it was a clone's, and the monotonic time."""
 
@@ -60,6 +65,8 @@ class SnapshotKeeper:
                     await self._maintain_volume(worker, volume)
                 elif id_ in self._limits:
                     del self._limits[id_]
+            for id_ in self._idle_since.keys() - self._copies.workers.keys():
+                del self._idle_since[id_]
             await asyncio.sleep(ROUND_S)
 
     def problems(self) -> list[str]:
@@ -103,33 +110,38 @@ class SnapshotKeeper:
         copy = worker.copy
         if copy is None or copy.role is CopyRole.MISSING:
             return
-
-        undo_names = find_undo_names(self._consensus.replica.state, volume.stack) if copy.snapshots else ()
-        # Host clock: this node's disk records the times of its snapshots.
-        names_to_delete = select_expired(copy.snapshots, self._points.find_retention(volume), time.time(), undo_names)
-        # Also delete leftovers: the temporary snapshots for clones, and an interrupted point in time, whose name is
-        # still the bare prefix.
-        for name in copy.partial_snapshots:
-            if name.startswith(CLONE_SNAPSHOT_PREFIX) or name == POINT_SNAPSHOT_PREFIX:
-                names_to_delete.append(name)
-        for info in copy.snapshots:
-            if info.name.startswith(CLONE_SNAPSHOT_PREFIX):
-                names_to_delete.append(info.name)
-
         if copy.snapshots or copy.volume_class is VolumeClass.BTRFS:
             free_bytes, capacity_bytes = await self._store.read_space(copy.volume_class)
             worker.record_space(free_bytes, capacity_bytes)
 
-        in_use = self._list_snapshots_in_use() if names_to_delete else ()
-        for name in set(names_to_delete).difference(in_use):
-            await self._store.delete_snapshot(volume.id, name)
-            worker.refresh()
+        idle_s = self._measure_idle_times(copy, worker.assignment.operation)
+        for name in self._select_expired(copy, volume, idle_s):
+            # During the previous deletion, a restore may have begun to read it, or a point to use its name.
+            if name in self._select_expired(copy, volume, idle_s):
+                await self._store.delete_snapshot(volume.id, name)
+                worker.refresh()
 
-    def _list_snapshots_in_use(self) -> Iterator[str]:
-        """Yield the names of the snapshots that unfinished restores are reading, or that are being taken."""
-        if self._points.stacks_in_progress:
-            yield POINT_SNAPSHOT_PREFIX
-        yield from list_snapshots_in_use(self._consensus.replica.state)
+    def _select_expired(self, copy: Copy, volume: Volume, idle_s: Mapping[str, float]) -> list[str]:
+        facts = CollectionFacts(
+            state=self._consensus.replica.state,
+            volume=volume,
+            snapshots=copy.snapshots,
+            now=time.time(),  # Host clock: this node's disk records the times of its snapshots.
+            schedule=self._points.find_retention(volume),
+            idle_s=idle_s,
+            partial_snapshots=copy.partial_snapshots,
+            is_taking_point=bool(self._points.stacks_in_progress),
+        )
+        return select_expired(facts)
+
+    def _measure_idle_times(self, copy: Copy, operation: VolumeOperation | None) -> dict[str, float]:
+        """Return by name for how many seconds this collector has seen each snapshot since its operation ended."""
+        now = time.monotonic()
+        known_since = self._idle_since.get(copy.id, {})
+        names = [info.name for info in copy.snapshots if operation is None or info.name != operation.snapshot]
+        idle_since = {name: known_since.get(name, now) for name in names}
+        self._idle_since[copy.id] = idle_since
+        return {name: now - since for name, since in idle_since.items()}
 
     async def _limit_size(self, volume: Volume) -> None:
         """Set a volume's btrfs quota if its size or epoch has changed, and renew a quota periodically."""

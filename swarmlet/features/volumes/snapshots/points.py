@@ -30,8 +30,9 @@ from swarmlet.features.volumes.storage.copies import Copy
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.quantities import format_name_list
+from swarmlet.model.snapshot_names import UNFINISHED_POINT_NAME
 from swarmlet.model.volume_claims import VolumeUsage
-from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, CopyRole, Volume, VolumeClass, VolumeOptions
+from swarmlet.model.volumes import CopyRole, Volume, VolumeClass, VolumeOptions
 
 ROUND_S = 2.0
 RETRY_S = 15.0
@@ -177,7 +178,7 @@ class PointTaker:
         volumes = self._list_local_volumes(plan)
         self.stacks_in_progress.add(plan.stack)
         try:
-            request = SnapshotRequest(POINT_SNAPSHOT_PREFIX, barrier=barrier)
+            request = SnapshotRequest(UNFINISHED_POINT_NAME, barrier=barrier)
             await self._sets.take_part([volume.ref for volume in volumes], request)
         finally:
             self.stacks_in_progress.discard(plan.stack)

@@ -15,6 +15,7 @@ from swarmlet.features.volumes.confinement.space import CopySpace
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.snapshots.lifetimes import (
     SnapshotSet,
+    is_part_of,
     list_droppable_sets,
     list_snapshots_in_use,
     may_make_room,
@@ -22,9 +23,9 @@ from swarmlet.features.volumes.snapshots.lifetimes import (
     select_for_space,
 )
 from swarmlet.features.volumes.storage.mirroring import Forecast
-from swarmlet.model.ids import StackName, VolumeId
+from swarmlet.model.ids import StackName
 from swarmlet.model.quantities import format_name_list
-from swarmlet.model.volumes import CopyRole, VolumeClass, VolumeRef, compute_reserve_bytes, is_short_of_space
+from swarmlet.model.volumes import CopyRole, Volume, VolumeClass, VolumeRef, compute_reserve_bytes, is_short_of_space
 
 ROUND_S = 2.0
 RETRY_S = 15.0
@@ -109,7 +110,7 @@ class SnapshotSpace:
                 if await self._read_spare_bytes(VolumeClass.LOCAL) >= forecast.copy_bytes:
                     return
                 # A restore may have begun to read it during the measurement.
-                if snapshot_set.name not in list_snapshots_in_use(self._consensus.replica.state):
+                if list_snapshots_in_use(self._consensus.replica.state).isdisjoint(snapshot_set.names.values()):
                     await self._drop([snapshot_set])
 
     async def estimate(self, refs: Sequence[VolumeRef]) -> SnapshotCost:
@@ -162,7 +163,7 @@ class SnapshotSpace:
     async def _measure(self, sets: Sequence[SnapshotSet]) -> int:
         snapshots = []
         for snapshot_set in sets:
-            snapshots += [(volume, snapshot_set.name) for volume in snapshot_set.volumes]
+            snapshots += [(volume, snapshot_set.names[volume]) for volume in snapshot_set.volumes]
         return await self._store.measure_snapshots(snapshots)
 
     async def _drop(self, sets: Sequence[SnapshotSet]) -> None:
@@ -173,16 +174,16 @@ class SnapshotSpace:
             dropped_at = self._undo_dropped_at if snapshot_set.is_undo else self._dropped_at
             dropped_at[snapshot_set.stack] = time.monotonic()
             self._copies.context.counters["snapshots_dropped"] += len(snapshot_set.volumes)
-            for stored in list(state.volumes.values()):
-                volume = stored.value
-                if volume.stack == snapshot_set.stack and await self._has_snapshot(volume.id, snapshot_set.name):
-                    await self._store.delete_snapshot(volume.id, snapshot_set.name)
-                    self._copies.refresh(volume.id)
+            for volume in state.volumes_of_stack(snapshot_set.stack):
+                await self._drop_part(snapshot_set, volume)
         await self._store.release_space()
 
-    async def _has_snapshot(self, volume: VolumeId, name: str) -> bool:
-        copy = await self._store.find_copy(volume)
-        return copy is not None and any(info.name == name for info in copy.snapshots)
+    async def _drop_part(self, snapshot_set: SnapshotSet, volume: Volume) -> None:
+        copy = await self._store.find_copy(volume.id)
+        for info in copy.snapshots if copy else ():
+            if is_part_of(snapshot_set, self._consensus.replica.state, volume, info):
+                await self._store.delete_snapshot(volume.id, info.name)
+                self._copies.refresh(volume.id)
 
 
 def _list_recent(dropped_at: dict[StackName, float], shown_s: float) -> str:

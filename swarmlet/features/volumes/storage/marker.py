@@ -18,7 +18,8 @@ from pydantic import Field
 from swarmlet.features.volumes.errors import CopyMismatch, CopyMissing
 from swarmlet.model.frozen import FieldOf, FrozenModel
 from swarmlet.model.ids import VolumeId
-from swarmlet.model.volumes import DIVERGED_SNAPSHOT_PREFIX, REPLACED_SNAPSHOT_PREFIX, CopyRole, VolumeRef
+from swarmlet.model.snapshot_names import name_diverged_data, name_replaced_data
+from swarmlet.model.volumes import CopyRole, VolumeRef
 
 SYNC_SNAPSHOTS_KEPT = 2
 """The older of the two is the base of the next transfer if the acknowledgement of the newer one was lost."""
@@ -170,7 +171,7 @@ class Marker(FrozenModel):
 
     def with_diverged_data(self, written_at: float, set_id: str = "") -> Self:
         """Turn the live data of a former primary, if any, into a snapshot that is dated by its last write."""
-        name = f"{DIVERGED_SNAPSHOT_PREFIX}{self.epoch}"
+        name = name_diverged_data(self.epoch)
         return self.with_snapshot_of(self.find(TreeKind.DATA), name, written_at, set_id)
 
     def with_primary(self, ref: VolumeRef, tree: Tree, now: float) -> Self:
@@ -179,7 +180,7 @@ class Marker(FrozenModel):
             raise self.mismatch(ref)
         # An incoming tree is named after its operation. With that name as their set id, the snapshots of all volumes
         # that the operation replaces are restored together.
-        snapshot_name = f"{REPLACED_SNAPSHOT_PREFIX}{ref.epoch}"
+        snapshot_name = name_replaced_data(ref.epoch)
         marker = self.with_snapshot_of(self.find(TreeKind.DATA), snapshot_name, now, set_id=tree.name)
         marker = marker.with_completed(tree, kind=TreeKind.DATA, name="", epoch=ref.epoch)
         # The sync snapshots can be the bases of incremental transfers only if the new data descends from them.

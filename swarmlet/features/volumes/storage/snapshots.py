@@ -24,7 +24,8 @@ from swarmlet.features.volumes.storage.helper.mirror import Cost
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
 from swarmlet.features.volumes.storage.mirroring import Forecast, Mirrors, MirrorTrees
-from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, POINT_SNAPSHOT_PREFIX, SHORT_OF_SPACE_RESERVES, VolumeRef
+from swarmlet.model.snapshot_names import UNFINISHED_POINT_NAME, SnapshotKind, find_snapshot_kind, name_point
+from swarmlet.model.volumes import SHORT_OF_SPACE_RESERVES, VolumeRef
 
 # Data is first copied in passes while its writers run, and then once more while they are frozen. The freeze may last
 # `FREEZE_LIMIT_FACTOR` times as long as the last unfrozen pass, within these bounds.
@@ -42,7 +43,7 @@ class SnapshotRequest(NamedTuple):
     """The name of a group's snapshot, and what is recorded with it."""
 
     name: str
-    """If this is just `POINT_SNAPSHOT_PREFIX`, the snapshot is a periodic one, and its time is appended to the name."""
+    """If this is `UNFINISHED_POINT_NAME`, the snapshot is a periodic one, and is named after its time in the end."""
     set_id: str = ""
     warning: str = ""
     is_preparation: bool = False
@@ -127,10 +128,10 @@ class Snapshotter:
             # Host clock: snapshots expire by it, also on a node that is cut off.
             created_at = request.barrier.frozen_at if request.barrier else time.time()
             fields = {"created_at": created_at, "warning": request.warning, "pause_s": pause_s}
-            is_periodic = request.name == POINT_SNAPSHOT_PREFIX
+            is_periodic = request.name == UNFINISHED_POINT_NAME
             if is_periodic:
-                # Complete the name with its time, rounded up, so that the snapshot has no later write.
-                name = f"{request.name}{math.ceil(created_at)}"
+                # The time is rounded up, so that the snapshot has no later write.
+                name = name_point(math.ceil(created_at))
                 await self._require_unused_name(refs, name)
                 fields["name"] = name
             if request.barrier:
@@ -191,7 +192,7 @@ class Snapshotter:
             return Cost()
 
         cost = await self._mirrors.estimate(plain_directories)
-        if request.name.startswith(CLONE_SNAPSHOT_PREFIX):
+        if find_snapshot_kind(request.name) is SnapshotKind.CLONE:
             # It is outside the clone's limit, and must not bring the disk to where production's snapshots are dropped.
             await self._disk.call(check_space, self._disk.directory, cost.copy_bytes, SHORT_OF_SPACE_RESERVES)
         try:

@@ -45,6 +45,7 @@ from swarmlet.features.volumes.storage.rsync import receive_tree, send_tree
 from swarmlet.features.volumes.storage.snapshots import MakeRoom, SnapshotRequest, Snapshotter
 from swarmlet.model.backups import Manifest
 from swarmlet.model.ids import NodeId, VolumeId
+from swarmlet.model.snapshot_names import name_unused_data
 from swarmlet.model.volumes import CopyRole, SnapshotInfo, VolumeClass, VolumeRef
 
 POOL_SIZE_BYTES = 10 << 30
@@ -297,7 +298,7 @@ class VolumeStore:
             if earlier and earlier.is_complete and earlier.epoch < ref.epoch:
                 # The earlier operation may have committed, in which case this is the only copy of that epoch.
                 # Host clock: a node expires its snapshots by its own clock, even while it is cut off.
-                marker = marker.with_snapshot_of(earlier, f"unused-epoch-{earlier.epoch}", time.time())
+                marker = marker.with_snapshot_of(earlier, name_unused_data(earlier.epoch), time.time())
             else:
                 marker = marker.without(earlier)
             tree = new_tree(TreeKind.INCOMING, is_btrfs=is_btrfs, name=operation, epoch=ref.epoch)

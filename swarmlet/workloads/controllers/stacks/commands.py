@@ -20,6 +20,7 @@ from swarmlet.model.objects import ASLEEP, SERVICES, STACKS, Service, Stack
 from swarmlet.model.releases.features import downgrade_to_level
 from swarmlet.model.revision_links import link_service_revisions
 from swarmlet.model.service.job import JOBS
+from swarmlet.model.snapshot_names import name_deploy_snapshot
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
@@ -34,7 +35,7 @@ from swarmlet.model.transaction import (
     merge_all,
     put,
 )
-from swarmlet.model.volumes import DEPLOY_SNAPSHOT_PREFIX, Volume
+from swarmlet.model.volumes import Volume
 from swarmlet.workloads.admission import (
     EMPTY_ADMISSION_CONTEXT,
     AdmissionContext,
@@ -393,9 +394,7 @@ def describe_deployment(
     release = change.release
     assert awaited is not None, "the change activates a deployment"
 
-    # Deployment numbers restart when a stack is removed and redeployed, but its volumes keep their snapshots. The
-    # store's revision counter keeps the snapshot name unique.
-    snapshot_name = f"{DEPLOY_SNAPSHOT_PREFIX}{deployment.number}-{state.revision}"
+    snapshot_name = name_deploy_snapshot(deployment.number, state.revision)
     if volumes:
         status = DeploymentStatus.SNAPSHOTTING
     elif conversions or (deployment.avoids_overlap and awaited.starts_task):

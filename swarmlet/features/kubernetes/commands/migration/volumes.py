@@ -29,8 +29,8 @@ from swarmlet.features.volumes.commands.operations import ByteCounter, discard_s
 from swarmlet.features.volumes.endpoints import DOWNLOAD_SNAPSHOT, GET_VOLUME, REMOVE_SNAPSHOT, TAKE_SNAPSHOT
 from swarmlet.features.volumes.schema import VolumeSnapshotRequest
 from swarmlet.model.quantities import format_size
+from swarmlet.model.snapshot_names import name_migration_snapshot
 
-SNAPSHOT_PREFIX = "stack-migrate-"
 WORK_DIRECTORY = ".swarmlet-migration"
 STALL_TIMEOUT_S = 600.0
 
@@ -97,7 +97,7 @@ class VolumeCopier:
         self._exec = [*kubectl.argv, "exec", "--stdin", pod, f"--container={COPY_CONTAINER}", "--"]
         self._copy = copy
         self._stamp = stamp_of(copy.volume, lock)
-        self._snapshot = SNAPSHOT_PREFIX + lock.run
+        self._snapshot = name_migration_snapshot(lock.run)
         self._action = choose_copy_action(copy.claim, self._run(READ_STAMP), self._stamp, record)
 
     def check_claim(self) -> None:
@@ -115,17 +115,20 @@ class VolumeCopier:
             sizes = f"{format_size(volume.used_bytes)}, and claim {claim} has room for {format_size(room_bytes)}"
             raise ActionFailed("ClaimTooSmall", f"volume {volume.name} has {sizes}: expand or delete the claim")
 
-    def copy(self, client: ApiClient, progress: ProgressPrinter) -> None:
-        """Copy the locked volume into the claim, unless the claim is up to date. Raises `SwarmletError`."""
+    def copy(self, client: ApiClient, progress: ProgressPrinter, previous_run: str) -> None:
+        """Copy the locked volume into the claim, unless the claim is up to date. Raises `SwarmletError`.
+
+        `previous_run` is the id of the run whose lock this one has taken over, if any.
+        """
         name = self._copy.volume.name
         claim = self._copy.claim
 
-        # Wait for any running volume operation, and remove the snapshots that a killed migration has left behind.
+        # Wait for any running volume operation, and release the snapshot that has come with the lock.
         operation = client.latest.call(GET_VOLUME, name).operation
         if operation and not operation.is_finished:
             wait_for_operation(client, operation, progress)
         for snapshot in client.latest.call(GET_VOLUME, name).snapshots:
-            if snapshot.name.startswith(SNAPSHOT_PREFIX):
+            if previous_run and snapshot.name == name_migration_snapshot(previous_run):
                 client.call(REMOVE_SNAPSHOT, name, snapshot.name, consent=LossQuery(force=True))
         if self._action is CopyAction.KEEP:
             progress.update(f"{name}: already copied")

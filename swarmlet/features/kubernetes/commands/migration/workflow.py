@@ -294,7 +294,7 @@ class Migration:
         self._set_lock(str(lock), expected=str(lock) if has_taken_over_lock else "")
         self._progress.update(f"{self._stack}: the volumes are locked")
         for copier in copiers:
-            copier.copy(self._client, self._progress)
+            copier.copy(self._client, self._progress, self.plan.previous_run)
         kubectl.send("delete the copying pods", pods, "delete")
 
     def _build_copiers(self) -> list[Object]:

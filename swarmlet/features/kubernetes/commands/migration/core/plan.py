@@ -111,6 +111,11 @@ class Plan(NamedTuple):
         return max((volume.lock for volume in self.volumes.values()), default="")
 
     @property
+    def previous_run(self) -> str:
+        """The ID of the run that holds `current_lock`, or "" if none does."""
+        return self.current_lock.rpartition("-")[2]
+
+    @property
     def copies(self) -> list[VolumeCopy]:
         """The volumes to copy. Valid only if `find_problems` reports nothing."""
         copies = []

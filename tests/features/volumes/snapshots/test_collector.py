@@ -1,0 +1,108 @@
+"""The deletion of snapshots, with a real node, workers and store."""
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import NamedTuple, cast
+
+import pytest
+
+from swarmlet._util.channel import run_with_background
+from swarmlet.features.volumes.actions import ActionRunner
+from swarmlet.features.volumes.confinement.reports import LimitReports
+from swarmlet.features.volumes.confinement.space import CopySpace
+from swarmlet.features.volumes.local_copies import LocalCopies
+from swarmlet.features.volumes.snapshot_sets import SnapshotSets
+from swarmlet.features.volumes.snapshots import collector, lifetimes
+from swarmlet.features.volumes.snapshots.points import PointTaker
+from swarmlet.features.volumes.snapshots.space import SnapshotSpace
+from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
+from swarmlet.features.volumes.storage.store import VolumeStore
+from swarmlet.model.deployments import Deployment, SavedData, SnapshotRef, TrafficWatch
+from swarmlet.model.transaction import build_write
+from swarmlet.model.volumes import Volume
+from swarmlet.node.local_tasks import LocalTaskTable
+from tests.cluster.in_process_nodes import Node, running_nodes, until
+from tests.features.volumes.storage.support import FIRST, ID, LOCAL, SECOND, THIRD, copy_of, create
+from tests.node.runtime.fake_runtime import FakeRuntime
+
+
+class Host(NamedTuple):
+    node: Node
+    store: VolumeStore
+    copies: LocalCopies
+
+    async def list_names(self) -> list[str]:
+        return [info.name for info in (await copy_of(self.store)).snapshots]
+
+
+@pytest.fixture
+async def host(tmp_path: Path) -> AsyncIterator[Host]:
+    store = VolumeStore(tmp_path / "volumes")
+    await create(store, LOCAL)
+    try:
+        async with running_nodes(tmp_path, 1) as cluster:
+            node = await cluster.led()
+            volume = Volume(
+                name=FIRST.name,
+                id=ID,
+                stack="shop",
+                node=node.id,
+                created_at=0,
+                is_provisioned=True,
+                is_initialized=True,
+            )
+            await node.consensus.submit(build_write(volume, None))
+            runner = cast("ActionRunner", None)  # the volume needs no action
+            yield Host(node, store, LocalCopies(node.consensus, node.membership, store, runner, LocalTaskTable()))
+    finally:
+        await store.close()
+
+
+async def test_leftovers_are_collected_without_cutting_a_download(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lifetimes, "EXPORT_KEPT_S", 0.01)
+    monkeypatch.setattr(collector, "ROUND_S", 0.01)
+    node, store, copies = host
+    rows = b"r" * (4 << 20)
+    ((await store.mount_path(FIRST)) / "rows").write_bytes(rows)
+    for name in ("for-export-1", "for-backup-1", "for-clone-1", "export-20260301"):
+        await store.take_snapshots([FIRST], SnapshotRequest(name))
+    download = store.export_tar(FIRST, "for-export-1")
+    first = await anext(download)
+    points = PointTaker(node.consensus, node.network, copies, cast("SnapshotSets", None))
+
+    def has_one_snapshot() -> bool:
+        copy = copies.workers[ID].copy if ID in copies.workers else None
+        return copy is not None and len(copy.snapshots) == 1
+
+    collecting = collector.SnapshotCollector(node.consensus, copies, points).run()
+    await asyncio.wait_for(run_with_background(until(has_one_snapshot), copies.run(), collecting), 30)
+
+    assert await host.list_names() == ["export-20260301"]
+    assert rows in first + b"".join([chunk async for chunk in download])
+
+
+async def test_a_full_disk_loses_undone_data_but_not_that_of_a_person_s_restore(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, store, copies = host
+    for ref in (SECOND, THIRD):
+        await store.begin_incoming(ref, LOCAL, "restore")
+        await store.finish_incoming(ID, "restore")
+        await store.activate(ref)
+    watch = TrafficWatch(step="confirmed", since=0)
+    failed = Deployment(stack="shop", number=3, created_at=0, watch=watch, rolled_back_by=4)
+    replaced = {FIRST.name: SnapshotRef(volume=ID, name="before-epoch-3")}
+    restore = Deployment(stack="shop", number=4, created_at=0, data_at=1, snapshots=replaced)
+    record = SavedData(stack="shop", id=restore.saved_data_id, stack_created=1, successor=restore, release=failed)
+    await node.consensus.submit(build_write(record, None))
+    full_disk = shutil.disk_usage(store.directory)._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: full_disk)
+    reports = LimitReports(lambda _limits: None)
+    stack_copies = CopySpace(node.consensus, store, FakeRuntime(node_id=node.id), LocalTaskTable(), reports)
+    assert await host.list_names() == ["before-epoch-2", "before-epoch-3"]
+
+    await SnapshotSpace(node.consensus, copies, stack_copies).relieve(LOCAL)
+
+    assert await host.list_names() == ["before-epoch-2"]
