@@ -25,8 +25,8 @@ from swarmlet.features.backups.core import space
 from swarmlet.features.backups.core.access import derive_password, volume_path
 from swarmlet.features.backups.repositories import RECORD_TAG
 from swarmlet.features.volumes.calls import VolumeCalls
-from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.features.volumes.core import requests
+from swarmlet.features.volumes.interfaces import VolumeFiles
 from swarmlet.model.backups import REPOSITORIES_DIR, Backup, BackupPolicy, VolumeBackups
 from swarmlet.model.volumes import CopyRole, RestoreSource, RestoreSourceKind, VolumeOptions
 from swarmlet.workloads.controllers.volumes.data_nodes import is_lost
@@ -124,7 +124,7 @@ async def test_automatic_backups_stay_within_their_share_and_make_way_for_a_chos
     contents = {}
 
     def measure_stored_bytes() -> int:
-        directory = trio.agents[1].context.get(VolumesComponent).store.directory / REPOSITORIES_DIR
+        directory = trio.agents[1].context.get(VolumeFiles).directory / REPOSITORIES_DIR
         return sum(file.stat().st_size for file in directory.glob("*/volumes/*/*/data/*/*"))
 
     async def wait_for(condition: Callable[[], object]) -> None:

@@ -26,10 +26,8 @@ from swarmlet.features.backups.calls import (
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
-from swarmlet.features.volumes.component import VolumesComponent
-from swarmlet.features.volumes.confinement.containers import CopyContainers
 from swarmlet.features.volumes.copying import Progress
-from swarmlet.features.volumes.mounts.staging import HostPathStager
+from swarmlet.features.volumes.interfaces import ContainerLimits, HostPaths, RestoreSources, VolumeFiles
 from swarmlet.model.backups import REPOSITORIES_DIR
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import RestoreSourceKind, VolumeOperation, VolumeRef
@@ -56,10 +54,9 @@ class BackupsComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
         cluster = agent.get(ClusterComponent)
-        volumes = agent.get(VolumesComponent)
         self._agent = agent
         self._cluster = cluster
-        self._store = volumes.store
+        self._volume_files = agent.get(VolumeFiles)
         self._is_active = False
         serve = cluster.network.serve  # the lambdas load the handlers only at the first call
         serve(GRANT_RPC, lambda caller, request: self._controller.grant(caller, request))  # noqa: PLW0108
@@ -68,8 +65,8 @@ class BackupsComponent(AgentComponent):
         serve(RESULT_RPC, lambda caller, result: self._controller.record_result(caller, result))  # noqa: PLW0108
         serve(REPOSITORY_RPC, lambda caller, call: self._server.serve(caller, call))  # noqa: PLW0108
         serve(SPACE_RPC, lambda _caller, request: self._server.measure(request))
-        volumes.restorers.register(RestoreSourceKind.BACKUP, self._restore)
-        volumes.restorers.register(RestoreSourceKind.CONVERSION, self._convert)
+        agent.get(RestoreSources).register(RestoreSourceKind.BACKUP, self._restore)
+        agent.get(RestoreSources).register(RestoreSourceKind.CONVERSION, self._convert)
 
     @override
     def loops(self) -> list[Loop]:
@@ -130,7 +127,7 @@ class BackupsComponent(AgentComponent):
         await import_in_thread("swarmlet.features.backups.conversion")
         from swarmlet.features.backups.conversion import convert_volume
 
-        await convert_volume(self._cluster.consensus, self._store, self._containers, operation)
+        await convert_volume(self._cluster.consensus, self._volume_files, self._containers, operation)
 
     @cached_property
     def _controller(self) -> "BackupController":
@@ -162,8 +159,8 @@ class BackupsComponent(AgentComponent):
             get(NodeReconciler),
             get(NodeSessions),
             get(BundleCache),
-            get(HostPathStager),
-            get(CopyContainers),
+            get(HostPaths),
+            get(ContainerLimits),
         )
 
     @cached_property
@@ -171,13 +168,15 @@ class BackupsComponent(AgentComponent):
         from swarmlet.features.backups.worker import BackupWorker
 
         cluster = self._cluster
-        return BackupWorker(cluster.consensus, cluster.network, self._agent.outbound, self._store, self._containers)
+        return BackupWorker(
+            cluster.consensus, cluster.network, self._agent.outbound, self._volume_files, self._containers
+        )
 
     @cached_property
     def _server(self) -> "RepositoryServer":
         from swarmlet.features.backups.node_repository import RepositoryServer
 
-        return RepositoryServer(self._store.directory / REPOSITORIES_DIR, self._cluster.consensus)
+        return RepositoryServer(self._volume_files.directory / REPOSITORIES_DIR, self._cluster.consensus)
 
 
 def _are_backups_used(state: ClusterState) -> bool:

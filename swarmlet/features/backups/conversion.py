@@ -10,14 +10,14 @@ from swarmlet.features.backups.calls import CONVERSION_RPC, Database, GrantReque
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.database_commands import DatabaseCommands
 from swarmlet.features.databases.table import get_conversion
-from swarmlet.features.volumes.storage.store import VolumeStore
+from swarmlet.features.volumes.interfaces import VolumeFiles
 from swarmlet.model.volumes import VolumeOperation
 
 IDLE_SCRIPT = "trap exit TERM INT QUIT; while :; do sleep 3600 & wait; done"
 
 
 async def convert_volume(
-    consensus: Consensus, store: VolumeStore, containers: DatabaseCommands, operation: VolumeOperation
+    consensus: Consensus, volume_files: VolumeFiles, containers: DatabaseCommands, operation: VolumeOperation
 ) -> None:
     """Fill the incoming copy of an operation whose tasks have stopped. Raises `SwarmletError`."""
     (ref,) = operation.volumes
@@ -25,7 +25,7 @@ async def convert_volume(
     _, conversion = get_conversion()
     commands = conversion.build_commands(grant.conversion, grant.old.template, grant.new.template)
 
-    async with store.modify_copy(ref, operation.id) as directory:
+    async with volume_files.modify_copy(ref, operation.id) as directory:
         async with containers.open_container(_without_server(grant.new), directory) as new:
             async with containers.open_container(_without_server(grant.old), directory) as old:
                 await old.run("dump", commands.start_old)

@@ -17,8 +17,7 @@ from swarmlet.features.backups.dumps import Producer, Write
 from swarmlet.features.databases.interface import Command
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
-from swarmlet.features.volumes.confinement.containers import CopyContainers
-from swarmlet.features.volumes.mounts.staging import HostPathStager
+from swarmlet.features.volumes.interfaces import ContainerLimits, HostPaths
 from swarmlet.model.ids import NodeId, ServiceId, TaskId, VolumeId, stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.service.container import NetworkMode
@@ -52,8 +51,8 @@ class DatabaseCommands:
         tasks: NodeReconciler,
         sessions: NodeSessions,
         bundles: BundleCache,
-        stager: HostPathStager,
-        copies: CopyContainers,
+        stager: HostPaths,
+        copies: ContainerLimits,
     ) -> None:
         self._node = node
         self._state = state

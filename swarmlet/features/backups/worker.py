@@ -38,7 +38,7 @@ from swarmlet.features.backups.restic import LONG_TIMEOUT_S, SHORT_ID_CHARS, Res
 from swarmlet.features.volumes.copying import Progress
 from swarmlet.features.volumes.core.requests import require_volume
 from swarmlet.features.volumes.errors import PermanentError
-from swarmlet.features.volumes.storage.store import VolumeStore
+from swarmlet.features.volumes.interfaces import VolumeFiles
 from swarmlet.model.backups import (
     ERROR_CHARACTERS_MAX,
     HOURLY_LEVEL,
@@ -79,12 +79,12 @@ class BackupWorker:
         consensus: Consensus,
         network: PeerNetwork,
         outbound: OutboundRules,
-        store: VolumeStore,
+        volume_files: VolumeFiles,
         containers: dumps.Containers,
     ) -> None:
         self._consensus = consensus
         self._network = network
-        self._store = store
+        self._volume_files = volume_files
         self._containers = containers
         self._failed_restores = deque[tuple[str, NodeId]](maxlen=FAILED_RESTORES_MAX)
         """The latest failed attempts at a restore: the id of the operation, and the node of the copy."""
@@ -240,7 +240,7 @@ class BackupWorker:
             snapshot, manifest = await self._store_dump(restic, run, grant.database)
         else:
             snapshot, manifest = await self._store_files(restic, name, run)
-            volume_snapshot = await self._store.describe_snapshot(run.volume_id, run.snapshot)
+            volume_snapshot = await self._volume_files.describe_snapshot(run.volume_id, run.snapshot)
             snapshot_details = {
                 "warning": volume_snapshot.warning[:ERROR_CHARACTERS_MAX],
                 "pause_s": volume_snapshot.pause_s,
@@ -266,7 +266,7 @@ class BackupWorker:
     def _is_on_volumes_disk(self, url: str) -> bool:
         """Return whether a repository shares a disk with the volumes of the node that stores it."""
         if url.startswith("/"):
-            return Path(url).stat().st_dev == self._store.directory.stat().st_dev
+            return Path(url).stat().st_dev == self._volume_files.directory.stat().st_dev
         return url == NODES_URL  # the repository on nodes always does, and a remote one never
 
     async def _store_dump(self, restic: Restic, run: BackupRun, database: Database) -> tuple[str, Manifest]:
@@ -282,7 +282,7 @@ class BackupWorker:
         """Back up the files of the run's volume snapshot. Return the restic snapshot's id and the files' manifest."""
         ref = VolumeRef(name=name, id=run.volume_id, epoch=run.epoch)
         exclusions = policy_of(require_volume(self._state, name)).exclusions
-        manifest = await self._store.compute_manifest(ref, exclusions, snapshot=run.snapshot)
+        manifest = await self._volume_files.compute_manifest(ref, exclusions, snapshot=run.snapshot)
         if self._state.active_feature_level < HOURLY_LEVEL:  # an older leader would reject the report
             manifest = manifest.model_copy(update={"unlogged_table_count": 0})
 
@@ -292,7 +292,7 @@ class BackupWorker:
             path = pattern.lstrip("/") if "/" in pattern else f"**/{pattern}"
             exclude_options.append(f"--exclude=/data/{path}")
         arguments = ("backup", "--json", f"--host={run.volume_id}", *exclude_options, *restic.helper_options, "/data")
-        restic_job = self._store.run_restic(
+        restic_job = self._volume_files.run_restic(
             ref, arguments, restic.environment, snapshot=run.snapshot, files=restic.files
         )
         with restic.translate_errors():
@@ -338,7 +338,7 @@ class BackupWorker:
 
         # A test restore also compares the restored files with the original's manifest. A dump is verified as it loads.
         if not grant.database and operation.restore_from and operation.restore_from.is_compared:
-            _verify_manifest(await self._store.compute_manifest(ref, operation=operation.id), backup)
+            _verify_manifest(await self._volume_files.compute_manifest(ref, operation=operation.id), backup)
 
     async def _load_dump(
         self, restic: Restic, snapshot: str, backup: Backup, database: Database, ref: VolumeRef, operation: str
@@ -351,7 +351,7 @@ class BackupWorker:
             await restic.read_stream(snapshot, DUMP_FILE, stream.tap(write))
             _verify_manifest(stream.manifest, backup)
 
-        async with self._store.fill_directory(ref.id, operation) as directory:
+        async with self._volume_files.fill_directory(ref.id, operation) as directory:
             await self._require_space(ref, LOADED_SIZE_FACTOR * backup.size_bytes)
             await self._containers.load_directory(database, directory, command, produce)
 
@@ -364,12 +364,14 @@ class BackupWorker:
         if restores_sparsely:
             options.append("--sparse")
         # `fill_directory` deletes what an earlier attempt left, so that the free space is measured correctly.
-        async with self._store.fill_directory(ref.id, operation):
+        async with self._volume_files.fill_directory(ref.id, operation):
             # The backup's size includes the holes of sparse files, so it overstates what a sparse restore needs.
             await self._require_space(ref, 0 if restores_sparsely else backup.size_bytes)
 
         arguments = ("restore", snapshot, *options)
-        restic_job = self._store.run_restic(ref, arguments, restic.environment, operation=operation, files=restic.files)
+        restic_job = self._volume_files.run_restic(
+            ref, arguments, restic.environment, operation=operation, files=restic.files
+        )
         with restic.translate_errors():
             async with asyncio.timeout(LONG_TIMEOUT_S), restic_job as job:
                 # Discard restic's output.
@@ -378,10 +380,10 @@ class BackupWorker:
                 await job.wait()
         # An older restic writes holes as zeros, so make the files sparse again.
         if backup.manifest.is_sparse and not restores_sparsely:
-            await self._store.restore_holes(ref.id, operation)
+            await self._volume_files.restore_holes(ref.id, operation)
 
     async def _require_space(self, ref: VolumeRef, needed_bytes: int) -> None:
-        await self._store.require_space(ref.id, require_volume(self._state, ref.name).volume_class, needed_bytes)
+        await self._volume_files.require_space(ref.id, require_volume(self._state, ref.name).volume_class, needed_bytes)
 
 
 class _StreamManifest:

@@ -32,7 +32,7 @@ from swarmlet.features.git.core.runs import RUN_TIMEOUT_S, RunRequest, RunResult
 from swarmlet.features.git.previews import prepare_preview
 from swarmlet.features.git.repository import Repository
 from swarmlet.features.git.slots import SandboxSlots
-from swarmlet.features.volumes.component import VolumesComponent
+from swarmlet.features.volumes.interfaces import Sandbox
 from swarmlet.model.access import CREDENTIALS
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.git import GIT_SOURCES, PREVIEW_HOST_VARIABLE, GitAttempt, GitSource
@@ -52,8 +52,8 @@ def open_repository(agent: AgentContext, state: ClusterState, source: GitSource)
     """Return a source with its credentials. Raises `GitFailed` or `SecretUndecryptable`."""
     if source.stack not in state.tables[GIT_SOURCES].objects:
         raise GitFailed("it is no longer followed")
-    store = agent.get(VolumesComponent).store
-    return Repository.load(store, agent.outbound, agent.vault, state, source)
+    sandbox = agent.get(Sandbox)
+    return Repository.load(sandbox, agent.outbound, agent.vault, state, source)
 
 
 class Execution:

@@ -25,8 +25,8 @@ from swarmlet.features.git.core.remotes import TOO_MANY_BRANCHES, GitFailed, Rem
 from swarmlet.features.git.core.runs import RUN_TIMEOUT_S, SUMMARY_CHARACTERS_MAX, RunRequest, RunResult
 from swarmlet.features.git.forge import ForgeClient, is_forge_of
 from swarmlet.features.volumes.errors import StorageError
+from swarmlet.features.volumes.interfaces import Sandbox
 from swarmlet.features.volumes.storage.helper.sandbox import PRIVATE, PYTHON
-from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import decode
 from swarmlet.model.git import GIT_KEYS, FollowOptions, GitKeys, GitSource, PrivateGitKeys
@@ -74,12 +74,12 @@ def generate_keys(stack: str) -> tuple[str, str, PrivateGitKeys]:
     return f"{public} swarmlet-{stack}", str(age.to_public()), keys
 
 
-async def scan_host_keys(store: VolumeStore, outbound: OutboundRules, remote: Remote) -> str:
+async def scan_host_keys(sandbox: Sandbox, outbound: OutboundRules, remote: Remote) -> str:
     """Return an SSH server's keys as lines of `known_hosts`. Raises `GitFailed`."""
     try:
         server = await _pin_server(outbound, remote)
         command = ["ssh-keyscan", "-T", "10", "-p", str(server.address.port), server.address.host]
-        output = await _run(store, command, _Setup({}, {}), LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
+        output = await _run(sandbox, command, _Setup({}, {}), LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
     except GitFailed as error:
         raise GitFailed(f"the SSH keys of {remote.host} cannot be read ({error}): check the URL") from error
     keys = re.findall(r"(?m)^[^#\s]+ (\S+ [\w+/=]+)$", output)
@@ -87,29 +87,29 @@ async def scan_host_keys(store: VolumeStore, outbound: OutboundRules, remote: Re
 
 
 async def check_access(
-    store: VolumeStore, outbound: OutboundRules, stack: str, options: FollowOptions, token: str
+    sandbox: Sandbox, outbound: OutboundRules, stack: str, options: FollowOptions, token: str
 ) -> None:
     """Raise `GitFailed` unless a repository can be read over HTTP. It may still be empty."""
     command = ["git", "ls-remote", options.url, "HEAD"]
     try:
         async with _set_up_git(outbound, stack, options, token) as setup:
-            await _run(store, command, setup, LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
+            await _run(sandbox, command, setup, LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
     except GitFailed as error:
         raise GitFailed(f"the repository cannot be read: {error}") from error
 
 
 async def run_with_git(
-    store: VolumeStore, outbound: OutboundRules, url: str, module: str, timeout_s: float, bytes_max: int
+    sandbox: Sandbox, outbound: OutboundRules, url: str, module: str, timeout_s: float, bytes_max: int
 ) -> str:
     """Run a Python module that reads a public repository with git, and return its output. Raises `GitFailed`."""
     async with _set_up_git(outbound, "", FollowOptions(url=url), token="") as setup:  # nosec B106
-        return await _run(store, [PYTHON, "-P", "-m", module, url], setup, timeout_s, bytes_max)
+        return await _run(sandbox, [PYTHON, "-P", "-m", module, url], setup, timeout_s, bytes_max)
 
 
 class Repository(NamedTuple):
     """A source with its decrypted credentials. Its coroutines raise `GitFailed`."""
 
-    store: VolumeStore
+    sandbox: Sandbox
     outbound: OutboundRules
     source: GitSource
     keys: GitKeys
@@ -118,13 +118,13 @@ class Repository(NamedTuple):
 
     @classmethod
     def load(
-        cls, store: VolumeStore, outbound: OutboundRules, vault: Vault, state: ClusterState, source: GitSource
+        cls, sandbox: Sandbox, outbound: OutboundRules, vault: Vault, state: ClusterState, source: GitSource
     ) -> Self:
         """Decrypt a source's credentials. Raises `SecretUndecryptable`."""
         keys = state.tables[GIT_KEYS].objects[source.stack].value
         private = decode(PrivateGitKeys, vault.decrypt(state, keys.private))
         token = vault.decrypt(state, source.token).decode()
-        return cls(store, outbound, source, keys, private, token)
+        return cls(sandbox, outbound, source, keys, private, token)
 
     @property
     def forge(self) -> ForgeClient | None:
@@ -139,7 +139,7 @@ class Repository(NamedTuple):
         pattern = "refs/heads/*" if needs_all_branches else options.branch
         command = ["git", "ls-remote", "--symref", options.url, "HEAD", pattern]
         async with self._set_up() as setup:
-            listing = await _run(self.store, command, setup, LISTING_TIMEOUT_S, LISTING_BYTES_MAX)
+            listing = await _run(self.sandbox, command, setup, LISTING_TIMEOUT_S, LISTING_BYTES_MAX)
         if len(listing.encode()) >= LISTING_BYTES_MAX:
             raise GitFailed(TOO_MANY_BRANCHES)
         return parse_refs(listing, options.branch)
@@ -149,7 +149,7 @@ class Repository(NamedTuple):
         async with self._set_up() as setup:
             age_key = self.private.age_identity if request.may_decrypt else ""
             setup.files.update(age_key=age_key, request=request.model_dump_json())
-            output = await _run(self.store, [PYTHON, "-P", "-m", RUNNER], setup, RUN_TIMEOUT_S, OUTPUT_BYTES_MAX)
+            output = await _run(self.sandbox, [PYTHON, "-P", "-m", RUNNER], setup, RUN_TIMEOUT_S, OUTPUT_BYTES_MAX)
         *lines, last_line = output.rstrip("\n").split("\n")
         result = RunResult.model_validate_json(last_line)
 
@@ -216,12 +216,11 @@ async def _pin_server(outbound: OutboundRules, remote: Remote) -> SshServer:
         raise GitFailed(str(error)) from error
 
 
-async def _run(store: VolumeStore, command: Sequence[str], setup: _Setup, timeout_s: float, bytes_max: int) -> str:
+async def _run(sandbox: Sandbox, command: Sequence[str], setup: _Setup, timeout_s: float, bytes_max: int) -> str:
     """Run a program in the sandbox, and return the end of its output."""
     output = bytearray()
-    start = store.helper.start("sandbox", command=command, environment=setup.environment, files=setup.files)
+    start = sandbox.run_sandboxed(command, setup.environment, setup.files)
     try:
-        await asyncio.to_thread(store.directory.mkdir, 0o700, parents=True, exist_ok=True)
         async with asyncio.timeout(timeout_s), start as job:
             job.close_input()
             while chunk := await job.read():

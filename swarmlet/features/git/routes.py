@@ -39,7 +39,7 @@ from swarmlet.features.git.previews import NO_DOMAIN
 from swarmlet.features.git.repository import check_access, generate_keys, scan_host_keys
 from swarmlet.features.git.views import build_follow_views
 from swarmlet.features.stacks.removal import describe_git_keys_loss
-from swarmlet.features.volumes.component import VolumesComponent
+from swarmlet.features.volumes.interfaces import Sandbox
 from swarmlet.model.access import Permission
 from swarmlet.model.clone_purposes import find_reserved_purpose
 from swarmlet.model.deployments import DeploymentStatus
@@ -362,7 +362,7 @@ async def _contact_server(
             forge = present.forge
 
     if request.checks_access and remote.scheme != "ssh":  # a deploy key can be added only once it is known
-        await check_access(call.agent.get(VolumesComponent).store, outbound, stack, options, token)
+        await check_access(call.agent.get(Sandbox), outbound, stack, options, token)
     if token and forge is None:
         web_address = Remote.parse(request.forge_url or options.url)
         forge = await detect_forge(outbound, web_address, token, options.ca)
@@ -371,7 +371,7 @@ async def _contact_server(
         cause = "no GitHub, GitLab or Gitea API accepts the token for that repository" if token else "there is no token"
         raise GitFailed(f"previews and commit statuses need the forge, but {cause}: see --token-stdin and --forge-url")
     if remote.scheme == "ssh" and not known_hosts:
-        known_hosts = await scan_host_keys(call.agent.get(VolumesComponent).store, outbound, remote)
+        known_hosts = await scan_host_keys(call.agent.get(Sandbox), outbound, remote)
     return _Server(token, forge, known_hosts)
 
 

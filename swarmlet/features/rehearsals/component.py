@@ -9,7 +9,7 @@ from swarmlet.features.rehearsals.node.access import VolumeAccess
 from swarmlet.features.rehearsals.node.server import MeasurementServer
 from swarmlet.features.rehearsals.profiler import Profiler
 from swarmlet.features.sessions.node_sessions import NodeSessions
-from swarmlet.features.volumes.component import VolumesComponent
+from swarmlet.features.volumes.interfaces import VolumeFiles
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
 
@@ -19,7 +19,7 @@ class RehearsalsComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
         cluster = agent.get(ClusterComponent)
-        access = VolumeAccess(agent.get(VolumesComponent).store, agent.get(LocalTaskTable), agent.get(NodeSessions))
+        access = VolumeAccess(agent.get(VolumeFiles), agent.get(LocalTaskTable), agent.get(NodeSessions))
         MeasurementServer(cluster.consensus, cluster.network, access)  # registers its RPC handlers
         agent.provide(Profiler(cluster.consensus, cluster.network, agent.vault, agent.get(ImageServices).bundles))
         agent.provide(ActivityMeter(cluster.consensus, cluster.network, agent.get(Runtime)))

@@ -17,7 +17,7 @@ from swarmlet.features.templates.core.catalogue import (
     Template,
     TemplateRefused,
 )
-from swarmlet.features.volumes.component import VolumesComponent
+from swarmlet.features.volumes.interfaces import Sandbox
 from swarmlet.model.warnings import WarningKind, WarningText
 
 CATALOGUES_MAX = 4
@@ -79,10 +79,12 @@ class TemplatesComponent(AgentComponent):
 
     async def _fetch(self, url: str) -> Catalogue | str:
         """Return a catalogue, or why it cannot be fetched."""
-        store = self._agent.get(VolumesComponent).store
+        sandbox = self._agent.get(Sandbox)
         outbound = self._agent.outbound
         try:
-            output = await run_with_git(store, outbound, url, fetching.__name__, SANDBOX_TIMEOUT_S, CATALOGUE_BYTES_MAX)
+            output = await run_with_git(
+                sandbox, outbound, url, fetching.__name__, SANDBOX_TIMEOUT_S, CATALOGUE_BYTES_MAX
+            )
             return await asyncio.to_thread(Catalogue.model_validate_json, output)
         except GitFailed as error:
             return str(error)

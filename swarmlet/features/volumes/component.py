@@ -18,6 +18,7 @@ from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.confinement.containers import CopyContainers
 from swarmlet.features.volumes.confinement.reports import LimitReports
 from swarmlet.features.volumes.confinement.space import CopySpace
+from swarmlet.features.volumes.interfaces import ContainerLimits, HostPaths, RestoreSources, Sandbox, VolumeFiles
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.mounts.mounter import VolumeMounter
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
@@ -45,46 +46,46 @@ class VolumesComponent(AgentComponent):
     def __init__(self, agent: AgentContext) -> None:
         cluster = agent.get(ClusterComponent)
         config = cluster.config
-        self.store = VolumeStore(
+        self._store = VolumeStore(
             config.volumes.dir,
             pool_size_bytes=config.volumes.pool_size,
             is_rootless_podman=config.runtime.kind == "podman" and os.geteuid() != 0,
             make_room=self._make_room,
             stack_copies=self,
         )
-        self.calls = agent.provide(VolumeCalls(cluster.consensus, cluster.network))
+        self._calls = agent.provide(VolumeCalls(cluster.consensus, cluster.network))
         self._cluster = cluster
         self._runtime = agent.get(Runtime)
         self._tasks = agent.get(LocalTaskTable)
         self._bundles = agent.get(ImageServices).bundles
         agent.provide(BundleCache(cluster.data.path / "bundles", self._bundles))
         has_containers = config.runtime.kind == "podman"
-        self._stager = agent.provide(HostPathStager(lambda: cluster.state, self.store, has_containers=has_containers))
+        self._stager = HostPathStager(lambda: cluster.state, self._store, has_containers=has_containers)
 
         reports = LimitReports(partial(cluster.membership.publish, EXCEEDED_LIMITS_KEY))
-        self._copy_space = CopySpace(cluster.consensus, self.store, self._runtime, self._tasks, reports)
+        self._copy_space = CopySpace(cluster.consensus, self._store, self._runtime, self._tasks, reports)
         self._copy_containers = CopyContainers(
             cluster.consensus,
-            self.store.disk,
+            self._store.disk,
             self._runtime,
             self._tasks,
             self._copy_space,
             reports,
             self._read_memory_bytes,
         )
-        agent.provide(self._copy_containers)
 
-        writers = VolumeWriters(self._tasks, self._runtime, self.store.freezer)
-        sets = SnapshotSets(cluster.consensus, cluster.network, self.store, writers)
-        self.restorers = Restorers()
-        runner = ActionRunner(self.store, self.calls, writers, sets, self.restorers, self._copy_space.guard_transfer)
-        self.copies = LocalCopies(cluster.consensus, cluster.membership, self.store, runner, self._tasks)
-        self.changed = self.copies.context.changed
+        writers = VolumeWriters(self._tasks, self._runtime, self._store.freezer)
+        sets = SnapshotSets(cluster.consensus, cluster.network, self._store, writers)
+        restorers = Restorers()
+        runner = ActionRunner(self._store, self._calls, writers, sets, restorers, self._copy_space.guard_transfer)
+        self._copies = LocalCopies(cluster.consensus, cluster.membership, self._store, runner, self._tasks)
+        self.changed = self._copies.context.changed
         """Set after a copy has changed on disk, such as when it has become the primary and can be mounted."""
-        self._points = PointTaker(cluster.consensus, cluster.network, self.copies, sets)
-        self._collector = SnapshotCollector(cluster.consensus, self.copies, self._points)
-        self._space = SnapshotSpace(cluster.consensus, self.copies, self._copy_space)
-        VolumeServer(cluster.consensus, cluster.network, self.copies, self._space)  # registers its RPC handlers
+        self._points = PointTaker(cluster.consensus, cluster.network, self._copies, sets)
+        self._collector = SnapshotCollector(cluster.consensus, self._copies, self._points)
+        self._space = SnapshotSpace(cluster.consensus, self._copies, self._copy_space)
+        VolumeServer(cluster.consensus, cluster.network, self._copies, self._space)  # registers its RPC handlers
+        _provide_interfaces(agent, self._store, self._store, restorers, self._copy_containers, self._stager)
 
     def build_mounter(self, value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]]) -> VolumeMounter:
         """Build the task runner's source of volumes. `value_keys` returns the keys to a task's encrypted files."""
@@ -93,27 +94,27 @@ class VolumesComponent(AgentComponent):
             cluster.config.name,
             lambda: cluster.state,
             self._tasks,
-            self.store,
+            self._store,
             self._runtime,
             ProvisioningRpc(cluster.consensus, cluster.network, cluster.clocks),
-            SeedMerger(lambda: cluster.state, self.store, self._bundles, value_keys),
+            SeedMerger(lambda: cluster.state, self._store, self._bundles, value_keys),
             self._stager,
             self._copy_containers,
         )
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:
-        resources.push_async_callback(self.store.close)
+        resources.push_async_callback(self._store.close)
 
     @override
     def loops(self) -> list[Loop]:
         return [
-            self.copies.run,
+            self._copies.run,
             self._collector.run,
             self._space.run,
             self._points.run,
-            self.store.freezer.thaw_leftovers,
-            partial(self._copy_space.follow_copies, self.copies.is_current),
+            self._store.freezer.thaw_leftovers,
+            partial(self._copy_space.follow_copies, self._copies.is_current),
             self._copy_space.follow_free_space,
             self._copy_space.watch_limits,
             self._copy_containers.watch_exits,
@@ -123,7 +124,7 @@ class VolumesComponent(AgentComponent):
 
     @override
     def problems(self) -> list[str]:
-        return self.copies.problems() + self._collector.problems() + self._points.problems() + self.gossiped_problems()
+        return self._copies.problems() + self._collector.problems() + self._points.problems() + self.gossiped_problems()
 
     @override
     def gossiped_problems(self) -> list[str]:
@@ -131,7 +132,7 @@ class VolumesComponent(AgentComponent):
 
     @override
     def counters(self) -> CounterGroups:
-        return {"volumes": self.copies.context.counters}
+        return {"volumes": self._copies.context.counters}
 
     async def confine_volume(self, ref: VolumeRef) -> str:
         """Return the id of the limited file system for a volume's plain trees, or an empty string."""
@@ -148,3 +149,19 @@ class VolumesComponent(AgentComponent):
 
     async def _make_room(self, refs: Sequence[VolumeRef], name: str, forecast: Forecast) -> None:
         await self._space.make_room(refs, name, forecast)
+
+
+def _provide_interfaces(
+    agent: AgentContext,
+    volume_files: VolumeFiles,
+    sandbox: Sandbox,
+    restore_sources: RestoreSources,
+    container_limits: ContainerLimits,
+    host_paths: HostPaths,
+) -> None:
+    """Offer later features the protocols, rather than the classes that implement them."""
+    agent.provide(volume_files, VolumeFiles)
+    agent.provide(sandbox, Sandbox)
+    agent.provide(restore_sources, RestoreSources)
+    agent.provide(container_limits, ContainerLimits)
+    agent.provide(host_paths, HostPaths)

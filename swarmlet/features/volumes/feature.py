@@ -20,14 +20,13 @@ VOLUMES = Feature(
     _load,
     commands={"volume": "swarmlet.features.volumes.commands"},
     public=(
-        "bundle_cache",
-        "calls",
+        # The API, and the parts of commands that others share.
         "commands.operations",
         "commands.transfers",
-        "component",
-        "confinement.containers",
-        "controller",
-        "copying",
+        "endpoints",
+        "schema",
+        "views",
+        # Pure queries and transactions.
         "core.confinement",
         "core.forecast",
         "core.health",
@@ -35,15 +34,20 @@ VOLUMES = Feature(
         "core.progress",
         "core.removals",
         "core.requests",
-        "endpoints",
-        "errors",
         "losses",
+        # Questions to the nodes that hold volumes.
+        "calls",
         "measurements",
-        "mounts.staging",
-        "schema",
         "snapshots.estimates",
+        # Files on this node.
+        "bundle_cache",
+        "copying",
+        "errors",
+        "interfaces",
+        # The privileged helper is a program of its own, which knows no marker. Installed units name its module.
         "storage.helper",
-        "storage.store",
-        "views",
+        # For `main.task_runner` alone.
+        "component",
+        "controller",
     ),
 )

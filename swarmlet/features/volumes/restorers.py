@@ -3,18 +3,9 @@
 They cannot be passed to a constructor: a backup's restore hooks need the task runner, which needs the volumes.
 """
 
-from collections.abc import Awaitable, Callable
-
-from swarmlet.features.volumes.copying import Progress
 from swarmlet.features.volumes.errors import StorageError
-from swarmlet.model.volumes import RestoreSourceKind, VolumeOperation, VolumeRef
-
-Restorer = Callable[[VolumeOperation, VolumeRef, Progress], Awaitable[None]]
-"""Fills the incoming copy of a restore from `operation.restore_from`, as with `VolumeStore.run_restic`.
-
-It gets the volume at its next epoch. The incoming copy already exists, and is marked as complete afterwards. A
-`SwarmletError` is retried a few times and then fails the operation. It is cancelled if the operation ends.
-"""
+from swarmlet.features.volumes.interfaces import Restorer
+from swarmlet.model.volumes import RestoreSourceKind
 
 
 class Restorers:

@@ -12,7 +12,7 @@ from swarmlet.features.rehearsals.calls import LineBuffer, MeasurementFailed
 from swarmlet.features.rehearsals.disk.messages import PROGRAM, DataDirectory, FindServers, Request
 from swarmlet.features.rehearsals.servers.session import Execute
 from swarmlet.features.sessions.node_sessions import NodeSessions
-from swarmlet.features.volumes.storage.store import VolumeStore
+from swarmlet.features.volumes.interfaces import VolumeFiles
 from swarmlet.model.objects import Task
 from swarmlet.model.volumes import Volume
 from swarmlet.node.local_tasks import LocalTaskTable
@@ -34,15 +34,15 @@ class Candidate(NamedTuple):
 class VolumeAccess:
     """Reaches the volumes on this node. Its methods raise `SwarmletError`, and their callers set the deadlines."""
 
-    def __init__(self, store: VolumeStore, tasks: LocalTaskTable, sessions: NodeSessions) -> None:
-        self._store = store
+    def __init__(self, volume_files: VolumeFiles, tasks: LocalTaskTable, sessions: NodeSessions) -> None:
+        self._volume_files = volume_files
         self._tasks = tasks
         self._sessions = sessions
 
     async def inspect(self, volume: Volume, request: Request, answer_type: type[T]) -> AsyncGenerator[T, None]:
         """Yield the answers of the jailed program. Use `contextlib.aclosing`."""
         buffer = LineBuffer()
-        async with self._store.inspect(volume.ref, PROGRAM) as job:
+        async with self._volume_files.inspect(volume.ref, PROGRAM) as job:
             await job.write(json.encode(request))
             job.close_input()
             while chunk := await job.read():

@@ -30,6 +30,7 @@ from weakref import WeakValueDictionary
 from swarmlet._util.channel import Channel
 from swarmlet.features.volumes.copying import Progress, ignore_progress, watch_space
 from swarmlet.features.volumes.errors import CopyMismatch, CopyMissing, StorageError
+from swarmlet.features.volumes.interfaces import SnapshotDetails
 from swarmlet.features.volumes.storage import archive
 from swarmlet.features.volumes.storage.copies import CREATE, Copy, Incoming, SyncSnapshot, find_common_snapshot
 from swarmlet.features.volumes.storage.disk import Disk, new_tree
@@ -238,6 +239,15 @@ class VolumeStore:
         ):
             yield job
 
+    @asynccontextmanager
+    async def run_sandboxed(
+        self, command: Sequence[str], environment: Mapping[str, str], files: Mapping[str, str]
+    ) -> AsyncIterator[Job]:
+        """Run a command in the helper's sandbox, which has no volume. Also raises `OSError`."""
+        await asyncio.to_thread(self.directory.mkdir, 0o700, parents=True, exist_ok=True)
+        async with self.helper.start("sandbox", command=command, environment=environment, files=files) as job:
+            yield job
+
     async def seal(self, ref: VolumeRef) -> None:
         """Mark a primary copy of this or an earlier epoch as stale ("sealed"), so that it is not mounted again."""
 
@@ -443,9 +453,10 @@ class VolumeStore:
             size_bytes += int(await self.helper.run("measure-unshared", timeout_s=JOB_TIMEOUT_S, trees=paths))
         return size_bytes
 
-    async def describe_snapshot(self, volume: VolumeId, name: str) -> Tree:
-        """Return the record of a complete snapshot."""
-        return (await self._disk.read(volume)).require_snapshot(name)
+    async def describe_snapshot(self, volume: VolumeId, name: str) -> SnapshotDetails:
+        """Return the details of a complete snapshot."""
+        tree = (await self._disk.read(volume)).require_snapshot(name)
+        return SnapshotDetails(tree.warning, tree.pause_s)
 
     async def delete_snapshot(self, volume: VolumeId, name: str) -> None:
         """Delete a snapshot, complete or not. If it is being read, its files are removed later."""

@@ -37,7 +37,7 @@ from tests.features.volumes.storage.support import (
 async def take(store: VolumeStore, name: str, freeze: Freeze = run_unfrozen, ref: VolumeRef = FIRST) -> Path:
     """Take a snapshot, and return the directory with its files."""
     await store.take_snapshots([ref], SnapshotRequest(name), freeze)
-    return store.directory / ID / (await store.describe_snapshot(ID, name)).directory / "data"
+    return store.directory / ID / (await store.disk.read(ID)).require_snapshot(name).directory / "data"
 
 
 async def restore(store: VolumeStore, name: str) -> Path:
