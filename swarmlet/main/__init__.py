@@ -1,1 +1,1 @@
-"""The program: the list of features, and the CLI and the agent process that are assembled from it."""
+"""The program: the list of features, and the CLI, the agent process and Git's runner that are assembled from it."""

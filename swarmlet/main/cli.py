@@ -23,7 +23,7 @@ from swarmlet.cli.shared_options import CONTEXT_HELP, add_shared_options, tidy_h
 from swarmlet.cli.terminal import escape_output
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.features.projects.commands.names import suggest_full_names
-from swarmlet.main.features import FEATURES
+from swarmlet.main.features import FEATURES, collect_remedies
 
 HELP_GROUPS = {
     "Start here": ("deploy", "adopt", "template", "status", "dashboard"),
@@ -46,7 +46,8 @@ MODULES = {"agent": "swarmlet.main.agent_command"}
 """The module that defines each command."""
 for _feature in FEATURES:
     MODULES.update(_feature.commands)
-    REMEDIES.update(_feature.remedies)
+
+REMEDIES.update(collect_remedies())
 
 COMMANDS = [name for name in PANELS | MODULES if name in MODULES]
 """All command names: first those in `HELP_GROUPS`, in that order, and then the others."""

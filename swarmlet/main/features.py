@@ -41,6 +41,7 @@ from swarmlet.features.volumes.feature import VOLUMES
 if TYPE_CHECKING:
     from swarmlet.agent.component import AgentParts
     from swarmlet.api.routes import Routes
+    from swarmlet.cli.remedies import Remedy
 
 TASK_RUNNER_FEATURES = (
     IMAGES,
@@ -97,3 +98,11 @@ def load_routes() -> list["Routes"]:
     for parts in load_features():
         routes += parts.routes
     return routes
+
+
+def collect_remedies() -> dict[str, "Remedy"]:
+    """Return the remedies of all features, by the rule of the refusal that each removes."""
+    remedies: dict[str, Remedy] = {}
+    for feature in FEATURES:
+        remedies.update(feature.remedies)
+    return remedies

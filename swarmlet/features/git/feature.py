@@ -16,4 +16,8 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[routes], components=[GitComponent])
 
 
-GIT = Feature(_load, commands={"git": "swarmlet.features.git.commands.follow"}, public=("core.remotes", "repository"))
+GIT = Feature(
+    _load,
+    commands={"git": "swarmlet.features.git.commands.follow"},
+    public=("commands.runner", "core.remotes", "repository"),
+)

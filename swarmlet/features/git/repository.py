@@ -37,7 +37,8 @@ from swarmlet.outbound.guard import Guard, open_guard
 from swarmlet.outbound.rules import OutboundRules
 from swarmlet.outbound.ssh import SshServer, pin_ssh_server
 
-RUNNER = "swarmlet.features.git.commands.runner"
+RUNNER = "swarmlet.main.git_runner"
+"""The entry point of the sandboxed program that submits a commit. It is started, and never imported."""
 LISTING_TIMEOUT_S = 30.0
 LISTING_BYTES_MAX = 8 << 20
 OUTPUT_BYTES_MAX = 16 << 10

@@ -2,6 +2,7 @@
 
 It reads a `RunRequest` from its private directory, and sends all that it prints to the deployment's log. Its own
 output has the lines that could not be sent, and then a `RunResult`. It does not wait for the rollout.
+Its entry point is `main/git_runner.py`.
 """
 
 import hmac
@@ -9,14 +10,14 @@ import json
 import os
 import sys
 import traceback
+from collections.abc import Mapping
 from http import HTTPStatus
-from importlib import import_module
 from pathlib import Path
 
 from swarmlet.cli.failures import print_error
 from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.output import ProgressPrinter
-from swarmlet.cli.remedies import retry_after_remedies
+from swarmlet.cli.remedies import REMEDIES, Remedy, retry_after_remedies
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.client.errors import ConnectionLostError, NoAgentError, OutcomeUnknown
 from swarmlet.compose import ComposeError, ComposeInputs
@@ -154,8 +155,10 @@ def _is_transient(error: SwarmletError) -> bool:
     return isinstance(error, (BranchMoved, *TRANSIENT_ERRORS))
 
 
-def main() -> None:
-    """Run the request, and print its result."""
+def run_request(remedies: Mapping[str, Remedy]) -> None:
+    """Run the request, and print its result. `remedies` are those of all features, for a deploy that is refused."""
+    REMEDIES.update(remedies)
+
     # The leader reads the standard output. Point the standard error there too, and keep that stream for the result.
     os.dup2(1, 2)
     to_leader = sys.stderr
@@ -164,7 +167,6 @@ def main() -> None:
     # All other output is redacted and sent to the deployment's log. One buffer keeps the lines in order.
     sys.stdout = run.output
     sys.stderr = run.output
-    import_module("swarmlet.main.cli")  # which registers the remedies for refused deploys, such as a scan
 
     with HEARTBEAT.muted():  # it writes to the original stream, and so past the redaction
         result = run.carry_out()
@@ -173,7 +175,3 @@ def main() -> None:
     for line in run.log.list_unsent():
         print(line, file=to_leader)
     print(result.model_dump_json(), file=to_leader, flush=True)
-
-
-if __name__ == "__main__":
-    main()
