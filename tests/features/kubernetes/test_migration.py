@@ -271,3 +271,8 @@ def test_the_source_node_s_labels_and_clock_do_not_matter(tmp_path: Path) -> Non
 @pytest.mark.cluster
 def test_files_without_acls_need_no_support_for_them(tmp_path: Path) -> None:
     unpack(tmp_path, {}, "unshare", "--mount", "sh", "-ec", f'mount -t ramfs ramfs {tmp_path}/new; "$@"', "sh")
+
+
+def test_a_run_knows_whose_snapshot_comes_with_the_lock() -> None:
+    assert a_plan(lock=str(Lock("m", "first", "second"))).previous_run == "second"
+    assert a_plan().previous_run == ""
