@@ -36,7 +36,7 @@ async def test_a_source_and_a_waiting_request_are_written_for_the_oldest_node(ve
             request = DeployRequest(compose=compose, snapshot=False, repository=PLACE, indirect_variables={"A": True})
             planner = await Planner.load(agent, SHOP, Inputs(request, {}, ADMIN))
             deployment = cluster.create_next().model_copy(update={"rehearsal": rehearsal})
-            assert await cluster.commit(await planner.build(deployment, None))
+            assert await cluster.commit((await planner.build_step(deployment, None)).transaction)
 
         state = cluster.state
         project = load_deployed_inputs(state, agent.vault, SHOP)

@@ -75,19 +75,20 @@ class Background:
     async def plan(self) -> None:
         """Plan the deployment again, and activate it or let it wait. Raises `AdmissionError`."""
         planner = await self.load_planner()
+        steps = []
 
         async def build(_state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
-            transaction = await planner.build(stored.value, stored)
-            self.require_uploads(planner)
-            return transaction
+            step = await planner.build_step(stored.value, stored)
+            self.require_uploads(step.reply.missing_bundles)
+            steps.append(step)
+            return step.transaction
 
         await self.commit(build)
-        if planner.is_applied:
-            await planner.update.finish()
+        await planner.finish(steps[-1])
 
-    def require_uploads(self, planner: Planner) -> None:
-        """Raise `AdmissionError` if the last plan needs files that only the client has."""
-        if planner.update.bundles.missing:
+    def require_uploads(self, missing_bundles: Collection[str]) -> None:
+        """Raise `AdmissionError` if a plan needs files that only the client has."""
+        if missing_bundles:
             raise refuse(self.deployment, "needs mounted files that the cluster no longer has: deploy again")
 
     async def log(self, kind: LineKind, *lines: str) -> None:

@@ -24,6 +24,7 @@ from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Backgroun
 from swarmlet.features.deployments.core import obstacles
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import BlockedAttempts, Obstacle
+from swarmlet.features.deployments.plan.core import Plan
 from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.rehearsal_clone import RehearsalClone
 from swarmlet.features.deployments.undo.rollback_requests import changes_services, list_kept_services
@@ -150,11 +151,10 @@ class _Rehearsal:
         self._network = network
         self._new_clone = partial(RehearsalClone, background, planner, key)
         self._clone = self._new_clone()
-        self._update = planner.update
         self.changes: ReleaseChanges | None = None
         """What the release changes. None until it is deployed on the clone."""
         self._profiler = background.agent.get(Profiler)
-        self._new_specs = planner.update.parsed.services
+        self._new_specs = planner.parsed_stack.services
         self._check = planner.inputs.request.check
         risk_kinds = {risk.kind for risk in background.deployment.risks}
         self._is_update = bool(background.deployment.updates)
@@ -202,8 +202,8 @@ class _Rehearsal:
             watched_profiles = [profile for profile in watched_profiles if not profile.servers]
             evidence.not_checked.append("locks in database servers (the release converts their data)")
         async with self._profiler.watch_locks(self._clone.name, watched_profiles) as watch:
-            failure, downtime = await self._clone.deploy_new_release()
-            self.changes = await self._list_changes()
+            failure, downtime, plan = await self._clone.deploy_new_release()
+            self.changes = await self._list_changes(plan)
             if not failure:
                 # The requests wait until the services listen, and some programs migrate only at their first request.
                 responses = await self._replay(self._new_specs, baseline.requests)
@@ -241,11 +241,11 @@ class _Rehearsal:
             evidence.downtime_s = max(downtime.downtime_s, downtime.replacement_s)
         return baseline, after
 
-    async def _list_changes(self) -> ReleaseChanges:
+    async def _list_changes(self, plan: Plan) -> ReleaseChanges:
         """Return what the plan that the clone has just received would change in production."""
-        effects = self._update.effects
+        before = plan.before.state
         deployment = self._background.deployment
-        return await asyncio.to_thread(list_changes, effects.before.state, effects.after, self._agent.vault, deployment)
+        return await asyncio.to_thread(list_changes, before, plan.request.after, self._agent.vault, deployment)
 
     async def _watch_control(self, baseline: _Baseline, after: Measurement) -> None:
         """Run the current release until it has explained every change, or for as long as the first clone has run.

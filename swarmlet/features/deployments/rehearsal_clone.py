@@ -28,11 +28,13 @@ from swarmlet.features.deployments.core import obstacles
 from swarmlet.features.deployments.core.downtime import DowntimeMeter
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import Obstacle
+from swarmlet.features.deployments.plan.core import Plan
 from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.plan.release import require_credential
 from swarmlet.features.deployments.undo.rollback import build_rollback
 from swarmlet.features.deployments.undo.rollback_requests import plan_requested_rollback
 from swarmlet.features.diagnosis.stack_verdict import diagnose_stack
+from swarmlet.features.images.catalog.changes import build_uses
 from swarmlet.features.logs.component import LogsComponent
 from swarmlet.features.logs.endpoints import LogSearchQuery
 from swarmlet.features.stacks.overrides import build_overrides
@@ -48,7 +50,7 @@ from swarmlet.model.observed import Health, Phase
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.service.job import RunState
-from swarmlet.model.spec import ServiceSpec, StackSpec
+from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.model.volume_claims import list_written_volumes
@@ -91,7 +93,7 @@ class RehearsalClone:
         self.name = name_temporary_clone(ClonePurpose.REHEARSAL, self._stack, secrets.token_hex(3))
         self.is_for_preview = background.deployment.rehearsal.is_for_preview
         # A pull request must not give itself the network that its preview lacks.
-        self.overrides = {} if self.is_for_preview else planner.update.parsed.rehearsal_overrides
+        self.overrides = {} if self.is_for_preview else planner.parsed_stack.rehearsal_overrides
         self._start_s = 0.0
         """How long the current release has taken to become healthy on its own data."""
 
@@ -155,7 +157,8 @@ class RehearsalClone:
 
     async def restart_changing_services(self, kept_ids: Collection[str]) -> str:
         """Restart the services that the new release replaces, except some, but with the current release."""
-        release = await self._build_release(self._background.deployment)
+        plan = await self._planner.plan(self._background.deployment)
+        release = await self._build_release(plan)
         revisions = revisions_after_deploy(self._state, self.name, release)
         names = []
         for service in self._list_running_services():
@@ -172,15 +175,21 @@ class RehearsalClone:
         await self._background.commit(build)
         return await self.wait_until_healthy()
 
-    async def deploy_new_release(self) -> tuple[str, DowntimeMeter]:
-        """Deploy the new release, and return its failure and its downtime."""
+    async def deploy_new_release(self) -> tuple[str, DowntimeMeter, Plan]:
+        """Deploy the new release, and return its failure, its downtime and its plan for production."""
+        plans = []
+
+        async def build(_state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
+            plans.append(await self._planner.plan(stored.value))
+            return await self._build_release(plans[-1])
+
         running_ids = {service.id for service in self._list_running_services()}
-        await self._background.commit(lambda _, stored: self._build_release(stored.value))
+        await self._background.commit(build)
         # A service that the release removes or scales to zero is not down.
         running_ids &= {service.id for service in self._list_running_services()}
         meter = DowntimeMeter(running_ids, time.monotonic())
         failure = await run_with_background(self._wait_for_outcome(), self._measure_downtime(meter))
-        return failure, meter
+        return failure, meter, plans[-1]
 
     def plan_rollback(self) -> Deployment:
         """Return the rollback to the clone's first deployment, which is the current release. It restores no data."""
@@ -305,27 +314,26 @@ class RehearsalClone:
         expires_at = self._agent.clocks.now() + CLONE_TTL_S
         return self._require_clone().build_update("renew a rehearsal's clone", expires_at=expires_at)
 
-    async def _build_release(self, deployment: Deployment) -> Transaction:
+    async def _build_release(self, plan: Plan) -> Transaction:
         """Return the transaction that updates the clone to what its parent would be after the deployment."""
-        update = self._planner.update
-        await update.build_transaction(deployment, is_dry_run=False)
-        self._background.require_uploads(self._planner)
-        before = update.effects.before
-        # The parent's transaction is never committed. The clone copies the services from the state after it.
-        source = SourceCluster(update.effects.after, self._agent.vault)
-        activated = update.effects.activated
+        mounted_files = plan.request.mounted_files
+        self._background.require_uploads(mounted_files.missing)
+        # The parent's plan is not carried out. The clone copies the services from its preview.
+        source = SourceCluster(plan.request.after, self._agent.vault)
+        activated = plan.activated
         release = Release(self._principal.name, conversions=activated.conversions if activated else ())
         request = CopyRequest(
             self._stack, self.name, backups={}, clone=self.record, release=release, overrides=self.overrides
         )
         context = replace(self._agent.admission_context(), is_copy=True)
-        copier = StackCopier(before.reconcile_input, self._agent.vault, self._key, context)
+        copier = StackCopier(plan.before, self._agent.vault, self._key, context)
 
         def build() -> Transaction:
             copy = copier.build_update(source, request)
-            spec = StackSpec(name=self.name, services=source.decrypt_services(self._stack))
             # Keep the release's images and bundles from being garbage-collected while the transaction commits.
-            return update.images.protect(before.state, spec, copy, update.bundles.uploads)
+            services = plan.request.change.services.values() if copy.operations else ()
+            images = {service.spec.template.image for service in services}
+            return copy.merge(build_uses(plan.before.state, images, mounted_files.uploads))
 
         return await asyncio.to_thread(build)
 

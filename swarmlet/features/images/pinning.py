@@ -17,8 +17,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext
-from swarmlet.features.images.catalog.changes import build_use
-from swarmlet.features.images.catalog.pins import KeptImage, PinSources, build_pin_updates, find_kept_image
+from swarmlet.features.images.catalog.changes import build_uses
+from swarmlet.features.images.catalog.pins import KeptImage, PinSources, find_kept_image
 from swarmlet.features.images.catalog.queries import find_image, is_loaded, platforms_of
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.signing.signatures import ImageUnverified
@@ -83,8 +83,8 @@ class ImagePinner:
         self._principal = principal
         self._stack = stack
         self._pulls = pulls
-        self._sources: PinSources | None = None
-        """None in a dry run, which writes no pins."""
+        self.sources: PinSources | None = None
+        """Where the digests of the last `pin_stack` came from. None in a dry run, which writes no pins."""
         self._outcomes: dict[_Lookup, _Outcome] = {}
         self.unverified: dict[str, str] = {}
         """By image: why its signature could not be verified."""
@@ -149,9 +149,9 @@ class ImagePinner:
         if refusals:
             raise AdmissionError(*refusals)
 
-        # Remember where the digests came from, for `build_pins`.
+        # Remember where the digests came from, for `build_pin_updates`.
         services_with_digest = [name for name, service in requested.items() if _has_digest(service.template.image)]
-        self._sources = None if is_dry_run else PinSources(confirmed_services, services_with_digest)
+        self.sources = None if is_dry_run else PinSources(confirmed_services, services_with_digest)
         return spec.model_copy(update={"services": services})
 
     async def pin_template(self, template: TaskTemplate) -> TaskTemplate:
@@ -170,27 +170,13 @@ class ImagePinner:
         await self._run_lookups({lookup}, is_dry_run=True)
         return self._outcomes[lookup].image is not None
 
-    def build_pins(self, state: ClusterState, spec: StackSpec) -> Transaction:
-        """Return the writes that remember the digests of the tags in the spec that `pin_stack` has returned."""
-        if self._sources is None:
-            return Transaction((), ())
-        return build_pin_updates(state, self._stack, spec.services.values(), self._sources, self._agent.clocks.now())
-
     def protect(
         self, state: ClusterState, spec: StackSpec, deploy: Transaction, uploads: Iterable[ImageManifest]
     ) -> Transaction:
         """Make a deploy's transaction require its images and bundles, and invalidate garbage collections under way."""
         # A deploy that changes nothing needs to protect only its uploads.
         names = {service.template.image for service in spec.services.values()} if deploy.operations else set()
-        images = filter(None, (find_image(state, name) for name in sorted(names)))
-        uses = [build_use(state, manifest) for manifest in (*images, *uploads)]
-        if not uses:
-            return deploy
-        # All uses have the same write, which invalidates garbage collections. So only the first is merged whole.
-        protected = deploy.merge(uses[0])
-        for use in uses[1:]:
-            protected = protected.with_preconditions(*use.compares)
-        return protected
+        return deploy.merge(build_uses(state, names, uploads))
 
     def _find_recorded(self, template: TaskTemplate) -> ImageManifest | None:
         return find_image(self._state, template.image) if _has_digest(template.image) else None

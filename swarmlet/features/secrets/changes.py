@@ -31,7 +31,7 @@ from swarmlet.model.secrets import (
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, Versioned, build_write
+from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
 from swarmlet.workloads.admission.refusals import RefusalKind
 from swarmlet.workloads.controllers.stacks.commands import build_secret_rollout
@@ -111,6 +111,15 @@ class SecretWrites:
 
     def merge_into(self, change: Transaction) -> Transaction:
         """Return the change with all collected writes added; it stays empty if nothing changes."""
+        return change.merge(self.build(guards_unchanged=bool(change.operations)))
+
+    def build(self, *, guards_unchanged: bool) -> Transaction:
+        """Return the collected writes.
+
+        Args:
+            guards_unchanged: Write unchanged secrets too, as any change that uses them must. It then fails if one of
+                them was modified after it was read.
+        """
         tables = self._state.tables
         steps: list[Transaction] = []
         if self._encryption:
@@ -120,14 +129,9 @@ class SecretWrites:
         for secret in self._secrets.values():
             stored = self._originals[secret.id]
             is_new_or_changed = stored is None or stored.value != secret
-            # When the change writes anything, unchanged secrets are written too. The transaction then fails if one of
-            # them was modified after it was read.
-            if change.operations or is_new_or_changed:
+            if guards_unchanged or is_new_or_changed:
                 steps.append(build_write(secret, stored))
-
-        for step in steps:
-            change = change.merge(step)
-        return change
+        return merge_all(steps)
 
 
 def encrypt_stack_files(

@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING
 
 from swarmlet.api.call import Call, note_for_audit
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.api.transactions import commit_change, preview_change
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.deployments.plan.inputs import Inputs
-from swarmlet.features.deployments.plan.planning import Planner
+from swarmlet.features.deployments.plan.planning import Planner, Step
 from swarmlet.features.templates.core import review
 from swarmlet.features.templates.core.catalogue import Template, TemplateRefused
 from swarmlet.features.templates.core.review import Findings
@@ -90,15 +89,14 @@ class Installer:
         await call.commit(store)
         planner = await self._load_planner({})
 
-        async def deploy(state: ClusterState) -> Transaction:
-            return await planner.build(self._create_deployment(state), None)
+        async def deploy(state: ClusterState) -> Step:
+            return await planner.build_step(self._create_deployment(state), None)
 
-        call.revision, _ = await commit_change(call.agent, deploy, partial(note_for_audit, call.request))
-        if planner.is_applied:
-            await planner.update.finish()
-        planner.reply.revision = call.revision
+        step = await planner.commit(deploy, partial(note_for_audit, call.request))
+        call.revision = step.reply.revision
+        await planner.finish(step)
         self.reply.revision = call.revision
-        self.reply.deployment = planner.reply
+        self.reply.deployment = step.reply
 
     async def _convert(self) -> None:
         # Imported here to save memory on agents that never get a template.
@@ -128,10 +126,10 @@ class Installer:
         reply = self.reply
         placeholders = dict.fromkeys(self._project.missing_variables, PLACEHOLDER)
         planner = await self._load_planner(self._project.variables | placeholders)
-        update = planner.update
-        services = update.parsed.services
+        parsed = planner.parsed_stack
+        services = parsed.services
         reply.images = {name: escape_unprintable(spec.template.image) for name, spec in services.items()}
-        reply.notes += review.describe_ports(update.parsed.spec)
+        reply.notes += review.describe_ports(parsed.spec)
         # The project also has the services with a profile, which COMPOSE_PROFILES would enable at a later deploy.
         self._report(review.check_hosts(call.state, self._stack, self._project.hosts, call.body.domain))
         reply.obstacles += review.find_shared_names(call.state, self._stack, self._project.global_names)
@@ -141,12 +139,12 @@ class Installer:
         if self._project.hosts and not call.body.domain and review.DOMAIN_VARIABLE not in self._stored:
             self._report(review.check_default_domain(reply.domain, call.agent.membership.observed().nodes.values()))
         deployment = self._create_deployment(call.state)
-        transaction = await preview_change(call.agent, lambda _: update.build_transaction(deployment, is_dry_run=True))
-        reply.notes += await asyncio.to_thread(review.describe_privileges, update.parsed.spec)
+        plan, transaction = await planner.preview(deployment)
+        reply.notes += await asyncio.to_thread(review.describe_privileges, parsed.spec)
         if placeholders or reply.obstacles or not call.is_dry_run:
             return
-        reply.plan = await call.plan_change(transaction, update.parsed)
-        reply.plan.warnings += [*update.effects.warnings, *update.images.warnings]
+        reply.plan = await call.plan_change(transaction, parsed)
+        reply.plan.warnings += plan.warnings
         for service in reply.plan.services:
             if service.problem and not reply.plan.settled:
                 reasons = "; ".join([service.problem, *sorted(set(service.per_node.values()))])

@@ -8,11 +8,10 @@ from collections.abc import Callable, Sequence
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.schema.stacks import ComposeFileText, DeployReply, DeployRequest
-from swarmlet.api.transactions import commit_change
 from swarmlet.features.deployments.plan import gate
 from swarmlet.features.deployments.plan.inputs import Inputs
 from swarmlet.features.deployments.plan.only_images import refuse_update, require_only_images
-from swarmlet.features.deployments.plan.planning import Planner
+from swarmlet.features.deployments.plan.planning import Planner, Step
 from swarmlet.features.updates.core import policy
 from swarmlet.features.updates.core.candidates import Candidate, Change
 from swarmlet.features.updates.core.fixes import list_fixes
@@ -58,11 +57,10 @@ class Submission:
         """Raise `AdmissionError` if deploying the stored files would change more than the update does."""
         planner = await self._load_planner(edits=set(), changes=())
         deployment = self._create_deployment(self._state)
-        await planner.update.build_transaction(deployment, is_dry_run=False)
-        if planner.update.bundles.missing:
+        plan = await planner.plan(deployment)
+        if plan.request.mounted_files.missing:
             raise refuse_update(self._stack, "the cluster no longer has its mounted files: deploy it first")
-        effects = planner.update.effects
-        require_only_images(effects.before.state, effects.after, deployment)
+        require_only_images(plan.before.state, plan.request.after, deployment)
 
     async def commit(
         self, accepted_risks: Sequence[str], guard: Callable[[ClusterState], None], note: Callable[[Transaction], None]
@@ -70,21 +68,21 @@ class Submission:
         """Create the deployment. `guard` may raise an error about the state, and `note` sees each transaction."""
         planner = await self._load_planner(self._edits, self._changes, accepted_risks)
         for change in self._changes:
-            written = ImageReference.parse(planner.update.parsed.services[change.member.name].template.image)
+            written = ImageReference.parse(planner.parsed_stack.services[change.member.name].template.image)
             is_intended = written and written.effective_tag == change.image.tag
             if not (written and is_intended and written.digest in ("", change.image.digest)):
                 cause = f"the version of {change.member.name} cannot be changed in its stored files"
                 raise refuse_update(self._stack, f"{cause}: change it in your own, and deploy them")
 
-        async def build(state: ClusterState) -> Transaction:
+        async def build_step(state: ClusterState) -> Step:
             guard(state)
             deployment = self._create_deployment(state)
             attempt = policy.build_attempt(state, deployment)
-            return (await planner.build(deployment, None)).merge(attempt)
+            step = await planner.build_step(deployment, None)
+            return step._replace(transaction=step.transaction.merge(attempt))
 
-        revision, _ = await commit_change(self._agent, build, note)
-        planner.reply.revision = revision
-        return planner.reply
+        step = await planner.commit(build_step, note)
+        return step.reply
 
     def build_refusal(self, state: ClusterState, error: AdmissionError) -> Transaction:
         """Return the transaction that records the update as a failed deployment."""

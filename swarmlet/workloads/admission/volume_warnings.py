@@ -1,6 +1,6 @@
 """Warnings about an admitted change: leases with too few voters, and rollouts forced to stop-first."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import ServiceId
@@ -23,7 +23,13 @@ def volume_warnings(before: ClusterState, stack: str, transaction: Transaction) 
             changed_ids.append(ServiceId(key.removeprefix(SERVICES)))
     if not changed_ids:
         return []
-    after = before.after(transaction)
+    return changed_service_warnings(before, before.after(transaction), changed_ids)
+
+
+def changed_service_warnings(
+    before: ClusterState, after: ClusterState, changed_ids: Sequence[ServiceId]
+) -> list[WarningText]:
+    """Return the warnings for the services that a change writes, given the states before and after it."""
     old_services = {id_: before.services[id_].value for id_ in changed_ids if id_ in before.services}
     new_services = {id_: after.services[id_].value for id_ in changed_ids if id_ in after.services}
 

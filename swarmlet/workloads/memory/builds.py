@@ -9,6 +9,7 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.images import SOURCE_TAG_PREFIX, is_pushed
 from swarmlet.model.stack_memory import StackMemory
 from swarmlet.model.state import ClusterState
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.memory.record import get_memory
 
 
@@ -34,7 +35,8 @@ def remember_builds(state: ClusterState, memory: StackMemory) -> StackMemory:
 
 
 def _list_images(state: ClusterState, stack: StackName) -> Iterable[str]:
-    images = set[str]()
+    # The preview of a deploy has its services, but not yet its deployment.
+    images = {service.spec.template.image for service in list_services(state, stack)}
     for deployment in state.list_activated_deployments(stack):
         images.update(spec.template.image for spec in deployment.services.values())
     return sorted(images)

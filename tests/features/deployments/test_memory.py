@@ -140,12 +140,12 @@ class Shop:
         await self.submit(merge_all(steps))
         return self.current
 
-    async def replan(self, number: int) -> Planner:
+    async def replan(self, number: int) -> None:
         """Plan a queued deployment again, as the leader does."""
         planner = await self._load_planner(number)
         stored = self.state.deployments[STACK][number]
-        await self.submit(await planner.build(stored.value, stored))
-        return planner
+        step = await planner.build_step(stored.value, stored)
+        await self.submit(step.transaction)
 
     async def advance(self) -> None:
         """Commit one round of the leader's decisions."""
@@ -158,9 +158,9 @@ class Shop:
         request = self.describe(services, rehearsal=mode, **options)
         number = (await self.ask("PUT /v1/stacks/shop", request))["deployment"]
         stored = self.state.deployments[STACK][number]
-        update = (await self._load_planner(number)).update
-        await update.build_transaction(stored.value, is_dry_run=False)
-        changes = list_changes(self.state, update.effects.after, self.agent.vault, stored.value)
+        planner = await self._load_planner(number)
+        plan = await planner.plan(stored.value)
+        changes = list_changes(self.state, plan.request.after, self.agent.vault, stored.value)
         await self.submit(build_report_record(self.state, stored, report, changes, self.agent.clocks.now()))
         if self.get(number).status is DeploymentStatus.QUEUED:
             await self.replan(number)

@@ -6,7 +6,7 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.deployments.core.observation import DEADLINE_MARGIN_S, FAILING_S_MAX
 from swarmlet.features.deployments.core.progress import ORPHANS_KEPT_S
 from swarmlet.features.deployments.plan import gate
-from swarmlet.features.deployments.plan.risks import find_unsaved_upgrades
+from swarmlet.features.deployments.plan.database_risks import find_unsaved_upgrades
 from swarmlet.features.rehearsals.core.verdicts import Evidence, RollbackResult, build_report
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import (

@@ -12,7 +12,7 @@ from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.features.deployments.commands.build_log import BuildLog
 from swarmlet.features.deployments.plan.inputs import Inputs, load_inputs
-from swarmlet.features.deployments.plan.planning import Planner
+from swarmlet.features.deployments.plan.planning import Planner, Step
 from swarmlet.model.access import AccessGrant, AccessRole, Credential, CredentialKind, Principal
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Rehearsal
 from swarmlet.model.ids import ServiceId, StackName
@@ -60,16 +60,17 @@ class Cluster:
         )  # this agent has no disk for volumes
         return await Planner.load(self.agent, SHOP, Inputs(request, {}, principal))
 
-    async def deploy(self, compose: str, accepted_risks: Sequence[str] = ()) -> Planner:
+    async def deploy(self, compose: str, accepted_risks: Sequence[str] = ()) -> Step:
         planner = await self.load(compose, ADMIN, accepted_risks)
-        assert await self.commit(await planner.build(self.create_next(), None))
-        return planner
+        step = await planner.build_step(self.create_next(), None)
+        assert await self.commit(step.transaction)
+        return step
 
     async def plan_rehearsal(self, principal: Principal) -> Transaction:
         """Return a transaction that stores a waiting deployment with its inputs."""
         deployment = self.create_next(principal.name).model_copy(update={"rehearsal": Rehearsal(applies=True)})
         planner = await self.load(NEW_WEB, principal)
-        return await planner.build(deployment, None)
+        return (await planner.build_step(deployment, None)).transaction
 
     async def provision(self, name: str, image_volume: str = "") -> None:
         service = self.state.services[ServiceId(f"{SHOP}.{name}")].value
@@ -94,7 +95,7 @@ async def test_request_whose_number_is_taken_during_its_plan_conflicts(cluster: 
 
     planner = await cluster.load("services: {web: {image: 'web:3'}}")
 
-    assert not await cluster.commit(await planner.build(outdated, None))
+    assert not await cluster.commit((await planner.build_step(outdated, None)).transaction)
 
 
 async def test_removal_conflicts_with_a_deployment_that_has_begun_to_wait(cluster: Cluster) -> None:
@@ -173,9 +174,9 @@ async def test_removing_a_service_without_declared_storage_detaches_data_only_wi
     await cluster.deploy("services: {web: {image: web}, cache: {image: redis}}")
     await cluster.provision("cache", image_volume="/data")
 
-    planner = await cluster.deploy(f"services: {{web: {{image: web}}, {added}}}")
+    step = await cluster.deploy(f"services: {{web: {{image: web}}, {added}}}")
 
-    assert [risk.kind for risk in planner.reply.risks] == [kind]
+    assert [risk.kind for risk in step.reply.risks] == [kind]
 
 
 @pytest.mark.parametrize(("image", "is_held"), [("redis", True), ("mailer", False)])
@@ -186,9 +187,9 @@ async def test_service_that_is_renamed_in_two_deploys_does_not_leave_its_anonymo
     await cluster.provision("cache", image_volume="/data")
     await cluster.deploy("services: {web: {image: web}}", accepted_risks=["removes-services:cache"])
 
-    planner = await cluster.deploy(f"services: {{web: {{image: web}}, store: {{image: {image}}}}}")
+    step = await cluster.deploy(f"services: {{web: {{image: web}}, store: {{image: {image}}}}}")
 
-    assert [risk.kind for risk in planner.reply.risks] == (["detaches-data"] if is_held else [])
+    assert [risk.kind for risk in step.reply.risks] == (["detaches-data"] if is_held else [])
 
 
 async def test_service_that_is_renamed_while_its_stack_is_removed_is_held(cluster: Cluster) -> None:
@@ -196,9 +197,9 @@ async def test_service_that_is_renamed_while_its_stack_is_removed_is_held(cluste
     await cluster.provision("cache", image_volume="/data")
     assert await cluster.commit(build_stack_removal(cluster.state, SHOP))
 
-    planner = await cluster.deploy("services: {store: {image: redis}}")
+    step = await cluster.deploy("services: {store: {image: redis}}")
 
-    assert [risk.kind for risk in planner.reply.risks] == ["detaches-data"]
+    assert [risk.kind for risk in step.reply.risks] == ["detaches-data"]
 
 
 async def test_renamed_service_that_keeps_its_volume_beside_another_of_its_image_is_no_risk(cluster: Cluster) -> None:
@@ -206,9 +207,9 @@ async def test_renamed_service_that_keeps_its_volume_beside_another_of_its_image
     await cluster.deploy(f"services: {{app: {with_files}}}\nvolumes: {{files: null}}")
     await cluster.provision("app")
 
-    planner = await cluster.deploy(f"services: {{web: {with_files}, worker: {{image: app}}}}\nvolumes: {{files: null}}")
+    step = await cluster.deploy(f"services: {{web: {with_files}, worker: {{image: app}}}}\nvolumes: {{files: null}}")
 
-    assert planner.reply.risks == []
+    assert step.reply.risks == []
 
 
 def compose_database(image: str, **fields: object) -> str:
@@ -239,9 +240,9 @@ async def test_database_is_held_only_if_its_data_directory_moves(
     await cluster.deploy(compose_database(image, **before))
     await cluster.provision("db")
 
-    planner = await cluster.deploy(compose_database(image, **after))
+    step = await cluster.deploy(compose_database(image, **after))
 
-    assert [risk.id for risk in planner.reply.risks] == ["detaches-data:shop_data"] * is_held
+    assert [risk.id for risk in step.reply.risks] == ["detaches-data:shop_data"] * is_held
 
 
 async def test_files_of_a_removed_deployment_never_reach_a_new_one_with_its_number(cluster: Cluster) -> None:

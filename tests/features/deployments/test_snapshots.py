@@ -9,7 +9,6 @@ from swarmlet.features.deployments.plan import gate
 from swarmlet.features.deployments.plan.risks import SNAPSHOT_S_MAX, judge_snapshot
 from swarmlet.features.deployments.undo.restores import plan_restore
 from swarmlet.features.volumes.core.progress import Decisions, advance_operations
-from swarmlet.features.volumes.snapshots.estimates import SnapshotEstimate
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import DeploymentStatus, Origin, Risk
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
@@ -17,6 +16,7 @@ from swarmlet.model.objects import NodeStatus, Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement
 from swarmlet.model.service.rollout import RolloutPolicy
+from swarmlet.model.snapshot_estimates import SnapshotEstimate
 from swarmlet.model.spec import Mount, PublishedPort, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.traffic import TrafficReport
 from swarmlet.model.volumes import OperationKind, OperationStep, SnapshotInfo, VolumeOptions

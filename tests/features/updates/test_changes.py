@@ -42,7 +42,8 @@ async def activate(leader: Leader) -> None:
     state = leader.deployer.state
     stored = state.deployments[SHOP][leader.list_updates()[-1].number]
     planner = await Planner.load(agent, SHOP, load_inputs(state, agent.vault, stored.value, agent.clocks.now()))
-    await agent.consensus.submit(await planner.build(stored.value.model_copy(update={"rehearsal": None}), stored))
+    step = await planner.build_step(stored.value.model_copy(update={"rehearsal": None}), stored)
+    await agent.consensus.submit(step.transaction)
     await leader.end(DeploymentStatus.HEALTHY)
 
 

@@ -11,12 +11,11 @@ from pathlib import PurePosixPath
 from posixpath import normpath
 from typing import NamedTuple
 
-from msgspec import Struct, field
-
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.errors import SwarmletError
 from swarmlet.features.databases.directories import find_declared_directory
 from swarmlet.features.databases.table import get_conversion
+from swarmlet.features.deployments.plan.core import ConversionPlan
 from swarmlet.features.images.environment import read_image_environment
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.volumes.calls import VolumeCalls
@@ -37,13 +36,6 @@ from swarmlet.workloads.encryption.templates import decrypt_spec
 
 VERSION_PATTERN = r"[0-9]{1,3}(\.[0-9])?"
 _KIND, _CONVERSION = get_conversion()
-
-
-class ConversionPlan(Struct):
-    """The conversions that a deploy needs, and the risks by which it asks for them."""
-
-    by_volume: dict[str, DatabaseConversion] = field(default_factory=dict)
-    risks: list[Risk] = field(default_factory=list)
 
 
 class Server(NamedTuple):

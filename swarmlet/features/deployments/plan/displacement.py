@@ -39,18 +39,9 @@ class _Origins(NamedTuple):
 
 
 def find_displaced_services(
-    before: ClusterState,
-    after: ClusterState,
-    vault: Vault,
-    stack: StackName,
-    request: DeployRequest,
-    detached_volumes: Set[str],
+    before: ClusterState, after: ClusterState, vault: Vault, stack: StackName, request: DeployRequest
 ) -> Iterator[Risk]:
-    """Yield a risk if another project replaces the stack, and one for each running service that is removed.
-
-    Args:
-        detached_volumes: The volumes that other risks of the deploy are about. These cover their services' removal.
-    """
+    """Yield a risk if another project replaces the stack, and one for each running service that is removed."""
     if not list_services(before, stack):
         yield from _find_other_heir(before, after, vault, stack, request)
         return
@@ -85,7 +76,7 @@ def find_displaced_services(
         successor = next((new for new in added if _runs_same_program(old_spec, new_specs[new.id])), None)
         if successor is not None and (origins.is_same_project or successor.revision == service.revision):
             added.remove(successor)  # it is only renamed
-        elif _is_running(before, service) and detached_volumes.isdisjoint(list_written_volumes(before, service)):
+        elif _is_running(before, service):
             yield _build_removal_risk(service, origins)
 
 

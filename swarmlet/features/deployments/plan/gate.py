@@ -6,7 +6,11 @@ Invariants:
 """
 
 from collections.abc import Collection, Sequence
+from enum import Enum, auto
 
+from msgspec import Struct
+
+from swarmlet.features.deployments.plan.core import Plan
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import (
     Approval,
@@ -18,6 +22,7 @@ from swarmlet.model.deployments import (
 )
 from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
 from swarmlet.model.rehearsals import RehearsalOutcome
+from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
@@ -25,6 +30,64 @@ from swarmlet.workloads.controllers.stacks.lifecycle import build_end, prune_att
 
 WAITING_MAX = 10
 """How many deployments of a stack may be building, queued, rehearsing or held at once."""
+WARNINGS_MAX = 50
+"""How many warnings a deployment's record keeps."""
+
+
+class Passage(Enum):
+    """What becomes of a planned deployment."""
+
+    IS_ACTIVATED = auto()
+    ENDS_UNCHANGED = auto()
+    """The stack already has its services."""
+    JOINS_CURRENT = auto()
+    """The same, but it has no record, and gets none. The current deployment answers for it."""
+    BEGINS_TO_WAIT = auto()
+    """It is queued, rehearsed or held after its first plan, so its request is stored."""
+    KEEPS_WAITING = auto()
+    ENDS_AFTER_REHEARSAL = auto()
+
+    @property
+    def applies_changes(self) -> bool:
+        """Whether the plan's changes are committed, if it has any."""
+        return self in (Passage.IS_ACTIVATED, Passage.ENDS_UNCHANGED, Passage.JOINS_CURRENT)
+
+
+class Ruling(Struct, frozen=True):
+    """The gate's answer to a plan."""
+
+    passage: Passage
+    deployment: Deployment
+    """The record with its next status, and with the plan's risks and warnings."""
+    stored: Versioned[Deployment] | None
+    """The record that it replaces, if it has one."""
+
+
+def rule(plan: Plan, stored: Versioned[Deployment] | None, warnings: Sequence[str] = ()) -> Ruling:
+    """Return what becomes of a planned deployment. `stored` is its record, and `warnings` are added to that."""
+    now = plan.before.now
+    recorded_warnings = tuple(warning[:REASON_CHARS_MAX] for warning in warnings[:WARNINGS_MAX])
+    deployment = with_risks(plan.request.deployment, plan.risks, plan.request.accepted_risks, now)
+    deployment = deployment.model_copy(update={"warnings": recorded_warnings})
+
+    # A deploy that activates nothing need not wait for a snapshot, unless it has to be cloned.
+    is_blocked = plan.is_blocked and (plan.activated is not None or deployment.rehearsal is not None)
+    wait = choose_wait(deployment, is_blocked=is_blocked)
+    if wait is not None and wait.is_outcome:
+        # The registry need not keep its images any longer.
+        return Ruling(Passage.ENDS_AFTER_REHEARSAL, deployment.with_status(wait, now, reserved_images=()), stored)
+    if wait is not None:
+        was_planned_before = stored is not None and stored.value.status is not DeploymentStatus.BUILDING
+        passage = Passage.KEEPS_WAITING if was_planned_before else Passage.BEGINS_TO_WAIT
+        return Ruling(passage, deployment.with_status(wait, now), stored)
+
+    if plan.activated is not None:
+        findings = {"warnings": recorded_warnings, "risks": deployment.risks, "approvals": deployment.approvals}
+        return Ruling(Passage.IS_ACTIVATED, plan.activated.model_copy(update=findings), stored)
+    if stored is None:
+        return Ruling(Passage.JOINS_CURRENT, deployment, None)
+    unchanged = deployment.with_status(DeploymentStatus.UNCHANGED, now, reserved_images=())
+    return Ruling(Passage.ENDS_UNCHANGED, unchanged, stored)
 
 
 def build_opening(state: ClusterState, deployment: Deployment) -> Transaction:

@@ -1,178 +1,168 @@
-"""Plan a deployment, and commit what the gate decides: its activation, or the status in which it waits.
+"""The shell of a plan, which runs its steps in order. The package's docstring lists them.
 
 The node that receives a request plans it first, so that the client learns of an error or a risk at once. The leader
 plans it again with the same code after each wait, since the cluster may have changed.
 """
 
-import asyncio
-from typing import Self
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple, Self
 
 from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.schema.stacks import DeployReply
+from swarmlet.api.transactions import commit_change, new_salt, preview_change
 from swarmlet.features.deployments.plan import gate
+from swarmlet.features.deployments.plan.adopted_paths import select_sent_paths
+from swarmlet.features.deployments.plan.completion import complete_deploy
+from swarmlet.features.deployments.plan.compose_files import add_source_locations
+from swarmlet.features.deployments.plan.core import Plan, decide
+from swarmlet.features.deployments.plan.deploy_thread import run_in_deploy_thread
+from swarmlet.features.deployments.plan.facts import gather_facts
 from swarmlet.features.deployments.plan.inputs import Inputs, build_input_writes
-from swarmlet.features.deployments.plan.risk_views import build_risk_views
-from swarmlet.features.deployments.plan.workflow import StackUpdate
-from swarmlet.model.certificates import ORDERS
-from swarmlet.model.deployments import Deployment, DeploymentStatus
-from swarmlet.model.ids import StackName, service_id
-from swarmlet.model.revisions import REASON_CHARS_MAX
-from swarmlet.model.spec import StackSpec
+from swarmlet.features.deployments.plan.removed_files import load_earlier_listings
+from swarmlet.features.deployments.plan.replies import describe_plan, with_deployment
+from swarmlet.features.deployments.plan.requests import ParsedRequest, parse_request
+from swarmlet.features.deployments.plan.selection import ResolvedRequest, select_changes
+from swarmlet.features.deployments.plan.transactions import build_changes, build_transaction, index_pinned_digests
+from swarmlet.features.images.pinning import ImagePinner
+from swarmlet.model.deployments import Deployment
+from swarmlet.model.ids import StackName
+from swarmlet.model.secrets import StateKey
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versioned, build_write, merge_all, put
-from swarmlet.model.warnings import load_warnings
-from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name, list_services
-from swarmlet.workloads.controllers.stacks.lifecycle import build_input_deletion, build_supersession
+from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.encryption.state_keys import current_state_key
+from swarmlet.workloads.encryption.templates import ensure_state_key
 
-WARNINGS_MAX = 50
+
+class Step(NamedTuple):
+    """The next step of a deployment."""
+
+    transaction: Transaction
+    reply: DeployReply
+    applies_changes: bool = False
+    """Whether the transaction makes the deploy's changes, if there are any. `Planner.finish` must then follow it."""
 
 
 class Planner:
-    """Builds the next transaction of one deployment. Its methods raise `AdmissionError`."""
+    """Plans one parsed request, as often as the cluster changes under it. Its methods raise `AdmissionError`."""
 
-    def __init__(self, agent: AgentContext, inputs: Inputs, update: StackUpdate) -> None:
+    def __init__(self, agent: AgentContext, inputs: Inputs, parsed: ParsedRequest) -> None:
         self._agent = agent
         self.inputs = inputs
-        self.update = update
-        self.reply = DeployReply(revision=0, changed=[])
-        """The description of the transaction that was built last."""
-        self.is_applied = False
-        """Whether that transaction makes the deploy's changes, if there are any."""
+        self._parsed = parsed
+        self.parsed_stack = parsed.stack
+        self._salt = new_salt()
+        self._images = ImagePinner(agent, inputs.principal, StackName(parsed.stack.name), pulls=inputs.request.pulls)
 
     @classmethod
     async def load(cls, agent: AgentContext, stack: StackName, inputs: Inputs) -> Self:
         """Parse and validate a request."""
-        update = await StackUpdate.load(agent, inputs.principal, stack, inputs.request, inputs.secrets)
-        return cls(agent, inputs, update)
+        return cls(agent, inputs, await parse_request(agent, stack, inputs))
 
-    async def build(self, deployment: Deployment, stored: Versioned[Deployment] | None) -> Transaction:
-        """Return the next transaction of a deployment. `stored` is its record, or None if it has none yet.
+    async def plan(self, deployment: Deployment) -> Plan:
+        """Return what a deployment would do now, without passing the gate."""
+        _, plan = await self._plan(deployment, is_dry_run=False)
+        return plan
 
-        The transaction is empty if the client must first upload the files that `reply` names.
+    async def preview(self, deployment: Deployment) -> tuple[Plan, Transaction]:
+        """Return the plan of a dry run, and the transaction to simulate. It has no secrets, so never commit it."""
+        plans = []
+
+        async def build(_state: ClusterState) -> Transaction:
+            _, plan = await self._plan(deployment, is_dry_run=True)
+            plans.append(plan)
+            return await run_in_deploy_thread(build_changes, plan, plan.activated)
+
+        transaction = await preview_change(self._agent, build)
+        return plans[-1], transaction
+
+    async def build_step(self, deployment: Deployment, stored: Versioned[Deployment] | None) -> Step:
+        """Plan a deployment, and take it through the gate. `stored` is its record, or None if it has none yet.
+
+        The transaction is empty if the client must first upload the files that the reply names.
         """
-        # `changes` would deploy the stack right now. Whether it is committed is decided below.
-        changes = await self.update.build_transaction(deployment, is_dry_run=False)
-        self.is_applied = False
-        if self.update.bundles.missing:
-            self.reply = DeployReply(revision=0, changed=[], missing_bundles=self.update.bundles.missing)
-            return Transaction((), ())
-        self.reply = await self.update.describe(changes)
+        snapshot, plan = await self._plan(deployment, is_dry_run=False)
+        if missing := plan.request.mounted_files.missing:
+            return Step(Transaction((), ()), DeployReply(revision=0, changed=[], missing_bundles=dict(missing)))
 
-        effects = self.update.effects
-        state = effects.before.state
-        now = effects.before.now
-        warnings = tuple(warning[:REASON_CHARS_MAX] for warning in self.reply.warnings[:WARNINGS_MAX])
-        deployment = gate.with_risks(deployment, effects.risks, self.inputs.request.accepted_risks, now)
-        deployment = deployment.model_copy(update={"warnings": warnings})
-        # A deploy that activates nothing need not wait for a snapshot, unless it has to be cloned.
-        is_blocked = effects.is_blocked and (effects.activated is not None or deployment.rehearsal is not None)
-        wait = gate.choose_wait(deployment, is_blocked=is_blocked)
-        # The plan was made on a later state than the one that the record, or its number, was taken from.
-        unchanged_record = RevisionPrecondition(deployment.key, stored.revision if stored else 0)
+        reply = await describe_plan(self._agent, snapshot, self.parsed_stack, plan)
+        ruling = gate.rule(plan, stored, reply.warnings)
+        transaction = await run_in_deploy_thread(self._build_transaction, plan, ruling)
 
-        if wait is not None:
-            # The deployment must wait, or ends after its rehearsal. `changes` is discarded, so no service changes.
-            deployment = deployment.with_status(wait, now)
-            transaction = await asyncio.to_thread(self._build_wait, state, deployment, stored)
-        elif effects.activated is not None:
-            # It is activated. `changes` already writes its record, but without the findings of this plan.
-            findings = {"warnings": warnings, "risks": deployment.risks, "approvals": deployment.approvals}
-            deployment = effects.activated.model_copy(update=findings)
-            transaction = _replace_record(changes, deployment)
-        elif stored is not None:
-            # The stack already has these services, so the record that the client has opened ends as unchanged.
-            deployment = deployment.with_status(DeploymentStatus.UNCHANGED, now, reserved_images=())
-            transaction = changes.merge(build_write(deployment, stored))
-        else:
-            return self._join_current(state, changes, deployment).with_preconditions(unchanged_record)
+        reported = ruling.deployment
+        if ruling.passage is gate.Passage.JOINS_CURRENT:
+            current = snapshot.state.current_deployment(deployment.stack)
+            assert current is not None, "a stack's first deploy activates a deployment"
+            reported = current.value
+        return Step(transaction, with_deployment(reply, reported), ruling.passage.applies_changes)
 
-        self.is_applied = wait is None
-        self._describe(deployment)
-        # Older waiting deployments are superseded. The stored request is needed only while this one waits.
-        steps = [transaction, build_supersession(state, deployment, now)]
-        if not deployment.status.is_waiting:
-            steps.append(build_input_deletion(state, deployment))
-        reason = changes.reason if self.is_applied else f"deployment {deployment.number} of {deployment.stack}: {wait}"
-        return merge_all(steps, reason).with_preconditions(unchanged_record)
+    async def commit(
+        self, build_step: Callable[[ClusterState], Awaitable[Step]], on_submit: Callable[[Transaction], None]
+    ) -> Step:
+        """Commit a step as `commit_change` does, and return it with the revision in its reply."""
+        steps = []
 
-    def describe_repetition(self, deployment: Deployment) -> None:
-        """Set `reply` for a request whose deployment was planned before, so that nothing is applied twice."""
-        changed = [service_id(deployment.stack, name) for name in (*deployment.changed, *deployment.adjusted)]
-        self.reply = DeployReply(revision=0, changed=list(changed), warnings=load_warnings(deployment.warnings))
-        self.is_applied = False
-        self._describe(deployment)
+        async def build(state: ClusterState) -> Transaction:
+            steps.append(await build_step(state))
+            return steps[-1].transaction
 
-    def _join_current(self, state: ClusterState, changes: Transaction, request: Deployment) -> Transaction:
-        """Answer with the current deployment if a request has no record and changes nothing, so it adds no history."""
-        current = state.current_deployment(request.stack)
-        assert current is not None, "a stack's first deploy activates a deployment"
-        self.is_applied = True
-        self._describe(current.value)
-        # It still withdraws older requests: their author now wants what is running.
-        withdrawal = build_supersession(state, request, self.update.effects.before.now, by="a later request")
-        transaction = changes.merge(withdrawal)
-        # People deploy again after fixing a DNS record or freeing a port. Rewriting the stack records that request.
-        if _has_retries_waiting(self.update.effects.before):
-            transaction = transaction.merge(state.stacks[request.stack].build_update())
-        return transaction
+        revision, _ = await commit_change(self._agent, build, on_submit)
+        steps[-1].reply.revision = revision
+        return steps[-1]
 
-    def _describe(self, deployment: Deployment) -> None:
-        """Add a deployment's number, status and risks to `reply`."""
-        self.reply.deployment = deployment.number
-        self.reply.status = deployment.status
-        self.reply.risks = build_risk_views(deployment)
+    async def finish(self, step: Step) -> list[str]:
+        """Do what follows a committed step, and return the hosts whose certificate has changed."""
+        return await complete_deploy(self._agent, self._parsed) if step.applies_changes else []
 
-    def _build_wait(
-        self, state: ClusterState, deployment: Deployment, stored: Versioned[Deployment] | None
-    ) -> Transaction:
-        """Return the transaction that records a deployment's new status, and changes nothing else of its stack."""
-        # A deployment that was only to be rehearsed has ended, so the registry need not keep its images.
-        if deployment.status.is_outcome:
-            return build_write(deployment.model_copy(update={"reserved_images": ()}), stored)
-        # The first plan has already stored the request and pinned the images.
-        was_planned_before = stored is not None and stored.value.status is not DeploymentStatus.BUILDING
-        if was_planned_before:
-            return build_write(deployment, stored)
+    async def _plan(self, deployment: Deployment, *, is_dry_run: bool) -> tuple[ClusterSnapshot, Plan]:
+        """Return a plan, and the cluster for which it was made."""
+        agent = self._agent
+        try:
+            resolved = await self._resolve(is_dry_run=is_dry_run)
+            key = None if is_dry_run else await self._require_state_key(resolved, deployment)
+            snapshot = self._take_snapshot()
+            inputs = snapshot.reconcile_input
+            request = await run_in_deploy_thread(select_changes, snapshot, agent.vault, key, resolved, deployment)
+            facts = await gather_facts(agent, inputs, self._parsed, request, is_dry_run=is_dry_run)
+        except AdmissionError as refused:
+            raise await add_source_locations(refused, self._parsed.files) from refused
+        return snapshot, await run_in_deploy_thread(decide, inputs, request, facts)
 
-        # Pin the images to their digests now, so that what is rehearsed and approved is what gets deployed.
-        after = self.update.effects.after
-        specs = index_specs_by_name(list_services(after, deployment.stack))
-        digests = {}
-        reserved = {f"{upload.repository}@{upload.digest}" for upload in self.update.bundles.uploads}
-        for name, spec in specs.items():
-            _, _, digest = spec.template.image.partition("@")
-            if digest:
-                digests[name] = digest
-                reserved.add(spec.template.image)
+    async def _resolve(self, *, is_dry_run: bool) -> ResolvedRequest:
+        """Pin the images, and read the listings of the mounted directories' earlier versions."""
+        agent = self._agent
+        images = self._images
+        request = self._parsed.request
+        spec = await images.pin_stack(self.parsed_stack.spec, is_dry_run=is_dry_run, digests=request.digests)
+        sent_paths = select_sent_paths(agent.consensus.replica.state, agent.vault, self.parsed_stack)
+        listings = await load_earlier_listings(agent, sent_paths)
+        context = agent.admission_context().without_foreign_ports(request.vacated_ports)
+        context = replace(context, unverified=images.unverified, unbuilt=images.unbuilt)
+        return ResolvedRequest(self._parsed, spec, images.sources, images.warnings, listings, context, self._salt)
 
-        # Store the request for the later plans. Its `based_on` has been checked by this plan, and is not checked again.
-        request = self.inputs.request.model_copy(update={"digests": digests, "based_on": None})
-        inputs = build_input_writes(state, self._agent.vault, deployment, self.inputs._replace(request=request))
+    async def _require_state_key(self, resolved: ResolvedRequest, deployment: Deployment) -> StateKey:
+        """Return the key that encrypts specs. The cluster's first deploy creates it."""
+        agent = self._agent
+        key = current_state_key(agent.consensus.replica.state, agent.vault)
+        if key is not None:
+            return key
+        # Creating it is a commit, which a deploy that admission refuses must not cause.
+        await run_in_deploy_thread(select_changes, self._take_snapshot(), agent.vault, None, resolved, deployment)
+        return await ensure_state_key(agent.consensus, agent.vault)
 
-        planned = after.current_deployment(deployment.stack)
-        assert planned is not None
-        fields = {
-            "reserved_images": tuple(sorted(reserved)),
-            "source": planned.value.source,
-            "is_edit": planned.value.is_edit,
-        }
-        waiting = deployment.model_copy(update=fields)
-        record = build_write(waiting, stored) if stored else gate.build_opening(state, waiting)
-        stack_spec = StackSpec(name=deployment.stack, services=specs)
-        return self.update.images.protect(state, stack_spec, record.merge(inputs), self.update.bundles.uploads)
+    def _take_snapshot(self) -> ClusterSnapshot:
+        snapshot = self._agent.take_snapshot()
+        return replace(snapshot, state=snapshot.state.copy())  # the live state keeps changing
 
-
-def _replace_record(transaction: Transaction, deployment: Deployment) -> Transaction:
-    """Return a transaction that writes this version of a deployment, instead of the one that it had."""
-    operations = []
-    for operation in transaction.operations:
-        operations.append(put(deployment.key, deployment) if operation.key == deployment.key else operation)
-    return replace(transaction, operations=tuple(operations))
-
-
-def _has_retries_waiting(snapshot: ClusterSnapshot) -> bool:
-    """Return whether a certificate order or a port has failed. Both are retried at a deploy."""
-    has_failed_order = any(stored.value.problem for stored in snapshot.state.tables[ORDERS].objects.values())
-    return has_failed_order or any(node.node_problems.ports for node in snapshot.observed.nodes.values())
+    def _build_transaction(self, plan: Plan, ruling: gate.Ruling) -> Transaction:
+        """Return the transaction of a ruling, which stores the request if later plans will need it."""
+        if ruling.passage is not gate.Passage.BEGINS_TO_WAIT:
+            return build_transaction(plan, ruling)
+        # The images keep their digests, so that what is rehearsed and approved is what gets deployed. `based_on` has
+        # been checked by this plan, and is not checked again.
+        request = self.inputs.request.model_copy(update={"digests": index_pinned_digests(plan), "based_on": None})
+        inputs = self.inputs._replace(request=request)
+        input_writes = build_input_writes(plan.before.state, self._agent.vault, ruling.deployment, inputs)
+        return build_transaction(plan, ruling, input_writes)

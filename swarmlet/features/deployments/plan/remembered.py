@@ -2,19 +2,18 @@
 
 from collections.abc import Iterator
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.backup_records.records import records_of
+from swarmlet.features.deployments.plan.core import Precedents
 from swarmlet.features.deployments.plan.decisions import find_replaced_edit, judge_supersession
 from swarmlet.model.deployments import Deployment, Risk, RiskKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.rehearsals import RehearsalOutcome
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import claims_of, list_replicas
-from swarmlet.model.warnings import WarningText
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.variables import decrypt_variables
 from swarmlet.workloads.memory.login_holders import remember_login_change
@@ -27,27 +26,16 @@ if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
 
 
-class Precedents(NamedTuple):
-    """What a stack's past means for a deploy."""
-
-    risks: list[Risk]
-    notices: list[WarningText]
-    breaks_old_code: bool = False
-    memory_write: Transaction = Transaction((), ())
-    """To be committed with the deployment's activation."""
-
-
 def find_precedents(
     before: ClusterState,
     after: ClusterState,
     vault: Vault,
-    deployment: Deployment | None,
+    deployment: Deployment,
     request: DeployRequest,
     parsed: "ParsedStack",
+    now: float,
 ) -> Precedents:
     """Return what a deploy goes against, given the states without and with its services."""
-    if deployment is None or before.is_copy(deployment.stack):
-        return Precedents([], [])  # a clone's data is a disposable copy
     stack = deployment.stack
     unsent_files = {name: path.bundle.fingerprint or "" for name, path in parsed.relative_paths.items()}
     values = {
@@ -62,9 +50,8 @@ def find_precedents(
     risks += find_changed_passwords(before, after, vault, get_memory(before, stack))
     if not request.edits:
         risks += find_replaced_edit(before, after, vault, stack, unsent_files)
-    memory = recollection.memory
-    if activated := after.current_deployment(stack):
-        memory = remember_login_change(before, after, vault, memory, activated.value)
+    activated = deployment.model_copy(update={"activated_at": now})
+    memory = remember_login_change(before, after, vault, recollection.memory, activated)
     memory = remember_logins(before, after, vault, memory)
     return Precedents(risks, supersession.notices, recollection.breaks_old_code, build_memory_write(before, memory))
 

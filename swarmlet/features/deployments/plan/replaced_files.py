@@ -4,10 +4,9 @@ Their nodes save them (`node.saved_files`), so an everyday deploy only names the
 or if they are a database, without which the application would start empty.
 """
 
-from typing import NamedTuple
-
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.container_losses import MeasuredContainer, measure_containers
+from swarmlet.features.deployments.plan.core import ReplacedFiles
 from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Task
@@ -16,13 +15,6 @@ from swarmlet.model.state import ClusterState
 from swarmlet.node.saved_files import KEPT_DAYS
 from swarmlet.workloads.controllers.services.kept_containers import can_run_in_container
 from swarmlet.workloads.controllers.stacks.deployments import list_services
-
-
-class ReplacedFiles(NamedTuple):
-    """What becomes of the files, with at most one entry for each service."""
-
-    risks: list[Risk]
-    notices: list[str]
 
 
 async def measure_replaced_files(
@@ -35,14 +27,15 @@ async def measure_replaced_files(
         if container.files.count:
             by_service.setdefault(container.task.service, []).append(container)
 
-    replaced = ReplacedFiles([], [])
+    risks = []
+    notices = []
     for containers in by_service.values():
         container = max(containers, key=lambda container: (container.needs_consent, container.files.count))
         if container.needs_consent:
-            replaced.risks.append(_build_risk(container))
+            risks.append(_build_risk(container))
         else:
-            replaced.notices.append(_describe_saved_files(container))
-    return replaced
+            notices.append(_describe_saved_files(container))
+    return ReplacedFiles(risks, notices)
 
 
 def _list_replaced_tasks(before: ClusterState, after: ClusterState, stack: StackName) -> list[Task]:

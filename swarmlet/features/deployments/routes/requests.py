@@ -13,14 +13,14 @@ from swarmlet.api.problems import NotFound
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequest
-from swarmlet.api.transactions import commit_change, preview_change
 from swarmlet.errors import quote_for_message
 from swarmlet.features.deployments import endpoints
 from swarmlet.features.deployments.endpoints import ApprovalRequest, BuildEnd, BuildOutput, OpenReply
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.deployments.plan import gate
 from swarmlet.features.deployments.plan.inputs import Inputs
-from swarmlet.features.deployments.plan.planning import Planner
+from swarmlet.features.deployments.plan.planning import Planner, Step
+from swarmlet.features.deployments.plan.replies import describe_repetition
 from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.features.secrets.changes import parse_secret_value
 from swarmlet.model.access import Permission
@@ -93,18 +93,18 @@ async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
     inputs = await _read_inputs(call)
     request = inputs.request
     planner = await Planner.load(call.agent, stack, inputs)
-    if request.check and request.check[0] not in planner.update.parsed.services:
+    if request.check and request.check[0] not in planner.parsed_stack.services:
         cause = f"a check begins with a service, and the files have no service {quote_for_message(request.check[0])}"
         raise web.HTTPUnprocessableEntity(text=cause)
     if call.is_dry_run:
         await _end_with_plan(call, planner, request)  # never returns
 
-    async def build(state: ClusterState) -> Transaction:
+    async def build_step(state: ClusterState) -> Step:
         # A client that has built images has opened its deployment before, and names it. Any other gets a new one.
         if request.deployment is None:
             deployment = _create_deployment(call, state, request)
             _check_rehearsal(call, deployment, request)
-            return await planner.build(deployment, None)
+            return await planner.build_step(deployment, None)
         stored = _require_own_deployment(call, state, request.deployment)
         deployment = stored.value
         # Numbers start again when a stack is removed, so the number alone may name another client's deployment.
@@ -112,19 +112,17 @@ async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
             why = "does not match 'opened_at': the stack may have been removed during the build, so deploy again"
             raise gate.refuse(deployment, why)
         if deployment.is_planned:
-            planner.describe_repetition(deployment)  # the client has missed the reply to this same request
-            return Transaction((), ())
+            # The client has missed the reply to this same request, and nothing is applied twice.
+            return Step(Transaction((), ()), describe_repetition(deployment))
         _require_building(deployment)
         _check_rehearsal(call, deployment, request)
         described = deployment.with_commit_details(request.message, request.commit_author)
-        return await planner.build(described, stored)
+        return await planner.build_step(described, stored)
 
-    call.revision, _ = await commit_change(call.agent, build, partial(note_for_audit, call.request))
-    reply = planner.reply
-    reply.revision = call.revision
-    if planner.is_applied:
-        reply.imported = await planner.update.finish()
-    return reply
+    step = await planner.commit(build_step, partial(note_for_audit, call.request))
+    call.revision = step.reply.revision
+    step.reply.imported = await planner.finish(step)
+    return step.reply
 
 
 @routes.handle(endpoints.APPROVE_DEPLOYMENT)
@@ -177,13 +175,12 @@ async def _read_inputs(call: Call[DeployRequest]) -> Inputs:
 
 async def _end_with_plan(call: Call, planner: Planner, request: DeployRequest) -> None:
     """End a dry run by raising `DryRunEnded` with the simulated effects and the risks of a deploy."""
-    update = planner.update
     deployment = create_deployment(call.state, StackName(call.path["stack"]), call.principal.name, call.now())
     deployment = deployment.model_copy(update={"commit": request.commit})
-    transaction = await preview_change(call.agent, lambda _: update.build_transaction(deployment, is_dry_run=True))
-    deployment = gate.with_risks(deployment, update.effects.risks, request.accepted_risks, call.now())
-    warnings = [*update.effects.warnings, *update.bundles.warnings, *update.images.warnings]
-    if uncovered := await asyncio.to_thread(list_uncovered_data, update.effects.after, deployment.stack):
+    plan, transaction = await planner.preview(deployment)
+    deployment = gate.with_risks(deployment, plan.risks, request.accepted_risks, call.now())
+    warnings = list(plan.warnings)
+    if uncovered := await asyncio.to_thread(list_uncovered_data, plan.request.after, deployment.stack):
         warnings.append(
             WarningKind.UNCOVERED_BY_SNAPSHOT.describe(
                 f"no snapshot covers {', '.join(uncovered)}, so a restore cannot undo changes there"
@@ -191,11 +188,11 @@ async def _end_with_plan(call: Call, planner: Planner, request: DeployRequest) -
         )
     await call.end_with_plan(
         transaction,
-        update.parsed,
+        planner.parsed_stack,
         warnings,
-        update.bundles.sent,
+        plan.request.mounted_files.sent,
         risks=build_risk_views(deployment),
-        saved_files=update.effects.saved_files,
+        saved_files=plan.saved_files,
         reveals=request.reveals,
     )
 

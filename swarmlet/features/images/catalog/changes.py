@@ -12,6 +12,7 @@ from swarmlet.features.images.catalog.errors import CatalogError, ErrorCode
 from swarmlet.features.images.catalog.queries import (
     TAG_PATTERN,
     digests_of,
+    find_image,
     find_linking_manifest,
     has_content,
     images_in_use,
@@ -78,6 +79,19 @@ def build_use(state: ClusterState, manifest: ImageManifest) -> Transaction:
     require_manifest(state, manifest.repository, manifest.digest)
     # `roots_changed` makes any garbage collection that was planned before this transaction fail.
     return roots_changed().with_preconditions(RevisionPrecondition(manifest.key, state.revision_of(manifest.key)))
+
+
+def build_uses(state: ClusterState, image_names: Iterable[str], uploads: Iterable[ImageManifest]) -> Transaction:
+    """Return the part of a deploy that requires and protects its bundles, and those of its images that are recorded."""
+    images = filter(None, (find_image(state, name) for name in sorted(image_names)))
+    uses = [build_use(state, manifest) for manifest in (*images, *uploads)]
+    if not uses:
+        return Transaction((), ())
+    # All uses have the same write, which invalidates garbage collections. So only the first is kept whole.
+    combined = uses[0]
+    for use in uses[1:]:
+        combined = combined.with_preconditions(*use.compares)
+    return combined
 
 
 def check_not_managed(repository: str) -> None:

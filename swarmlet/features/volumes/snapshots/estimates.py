@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from swarmlet._util.channel import run_all
 from swarmlet.api.agent_context import AgentContext
@@ -10,27 +9,9 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core.health import find_used_bytes
 from swarmlet.model.ids import NodeId
+from swarmlet.model.snapshot_estimates import SnapshotEstimate
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available
-
-
-@dataclass(frozen=True)
-class SnapshotEstimate:
-    """The space and time that one node needs for its part of a snapshot."""
-
-    node: NodeId
-    volumes: tuple[str, ...]
-    size_bytes: int | None = None
-    """The size of the live data. None if a btrfs volume has too many files to measure quickly."""
-    copy_bytes: int = 0
-    """The data that the snapshot cannot share with the previous one. A btrfs volume adds nothing."""
-    room_bytes: int = 0
-    """The free space above the reserve. If that is too little, it includes what older automatic snapshots can free."""
-    has_room: bool = False
-    """Whether the snapshot fits. A full btrfs pool has no room even for a snapshot that copies nothing."""
-    duration_s: float = 0.0
-    error: str = ""
-    """Why the node could not measure the volumes. The other fields then have their defaults."""
 
 
 async def estimate_snapshot(agent: AgentContext, volumes: Sequence[Volume]) -> list[SnapshotEstimate]:

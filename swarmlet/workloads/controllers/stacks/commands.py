@@ -78,8 +78,6 @@ class Release(Struct, frozen=True):
     """The record to activate, if the request already has one. Otherwise a new one is made for `author`."""
     unhealthy: Collection[str] = ()
     """The names of the services that the deploy gives another attempt, if it changes none."""
-    is_plan: bool = False
-    """The transaction will not be committed, so it may be built while a snapshot or a restore is in progress."""
 
 
 ANONYMOUS_RELEASE = Release()
@@ -129,8 +127,7 @@ def build_deploy(
     change = select_change(state, spec, now, context, salt, starts, release)
     activated = None
     if change.awaited is not None:
-        if not release.is_plan:
-            deployments.check_volumes_are_idle(state, change.stack)
+        deployments.check_volumes_are_idle(state, change.stack)
         record = release.deployment or lifecycle.create_deployment(state, change.stack, release.author, now)
         activated = describe_deployment(state, change, record, now, change.snapshot_volumes, release.conversions)
     return build_change(state, change, activated, now)
