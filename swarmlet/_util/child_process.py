@@ -6,6 +6,7 @@ uvloop implements `asyncio.create_subprocess_exec` with fork(2), which copies th
 
 import asyncio
 import os
+import signal
 import socket
 import subprocess
 import threading
@@ -44,6 +45,11 @@ class ChildProcess:
         """The child's standard error."""
         reader, _ = self._streams["stderr"]
         return reader
+
+    async def interrupt(self) -> None:
+        """Send SIGINT unless the child has exited, and wait for its exit."""
+        self._process.send_signal(signal.SIGINT)
+        await self.wait()
 
     async def wait(self) -> int:
         """Wait for the child to exit, and return its status, or the negated number of the signal that killed it."""

@@ -3,6 +3,7 @@
 - Passwords and keys reach restic in its environment or in private files, never in its arguments.
 - A snapshot is a backup only once it has the tag `complete`. restic also saves a snapshot of a cut-off standard input,
   or of a directory with unreadable files, so the tag is added after everything has succeeded.
+- A restic that is stopped early gets the time to remove its lock, which would keep other hosts from the repository.
 - Another node controls the files of a repository that it stores, so restic reads those without root and with bounded
   memory.
 - restic reaches an S3 server through the outbound guard, and ssh gets an SFTP server's checked address, not its name.
@@ -16,7 +17,7 @@ import shutil
 import socket
 import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -49,6 +50,8 @@ CHUNK_BYTES = 256 << 10
 ERROR_BYTES_MAX = 4096
 LISTING_BYTES_MAX = 16 << 20
 LOCKS_INSPECTED_MAX = 20
+UNLOCK_TIMEOUT_S = 10.0
+"""How long an interrupted restic may take to remove its lock before it is killed."""
 RETRY_NOTICE = "returned error, retrying after"
 MISSING_REPOSITORY = "Is there a repository at the following location?"
 WRONG_PASSWORD = "wrong password or no key found"  # nosec B105 # restic's error
@@ -165,7 +168,7 @@ class Restic:
         """Create the repository if it is new, and remove the locks that interrupted runs have left.
 
         Without `is_exclusive` the caller only adds data, which the lock of another host's backup does not prevent. A
-        move or a failover leaves such a lock behind.
+        host that dies during a backup leaves such a lock behind.
         """
         locks = await self.ensure_exists()
         if locks:
@@ -292,6 +295,23 @@ class Restic:
             raise BackupFailed(f"the output of restic {arguments[0]} has more than {LISTING_BYTES_MAX} bytes")
         return output
 
+    @asynccontextmanager
+    async def unlock_on_error(self, interrupt: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
+        """Let a running restic remove its lock if the block fails or is cancelled. Killing it would leave the lock.
+
+        Args:
+            interrupt: Sends SIGINT to that restic, and waits for its exit.
+        """
+        try:
+            yield
+        except BaseException:
+            # A node that stores a repository refuses the writes of a run that has ended, and the next run unlocks it.
+            if not self._is_stored_by_node:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(UNLOCK_TIMEOUT_S):
+                        await interrupt()
+            raise
+
     @contextmanager
     def translate_errors(self) -> Iterator[None]:
         """Turn the failure of a restic that runs in the volume helper into a `BackupFailed` without credentials."""
@@ -301,6 +321,10 @@ class Restic:
             raise BackupFailed("restic made no progress") from None
         except SwarmletError as error:
             raise BackupFailed(self._redact(self._add_connection_failure(str(error)))) from None
+
+    @property
+    def _is_stored_by_node(self) -> bool:
+        return self._access.url.startswith("rest:")
 
     def _add_connection_failure(self, message: str) -> str:
         """Prefix a message with the reason why the outbound proxy could not connect, which restic does not learn."""
@@ -325,8 +349,7 @@ class Restic:
         ids = (await self._list_locks())[:LOCKS_INSPECTED_MAX]
         # On S3 or SFTP, an earlier run may still be writing from another host, so each lock's host is checked.
         # A node that stores a repository (`rest:`) rejects writes from earlier runs, so all its locks are stale.
-        is_stored_by_node = self._access.url.startswith("rest:")
-        locks = [] if is_stored_by_node else [await self._read_lock(id_) for id_ in ids]
+        locks = [] if self._is_stored_by_node else [await self._read_lock(id_) for id_ in ids]
         other_hosts = {lock.host for lock in locks if lock} - {socket.gethostname()}
         if other_hosts:
             # restic can only remove all locks at once, and refuses to work beside a damaged one.
@@ -353,7 +376,7 @@ class Restic:
     def _build_sandbox_prefix(self) -> list[str]:
         """Return the command prefix that restricts restic's privileges, and kills restic if the agent dies."""
         setpriv = ["setpriv", "--pdeathsig", "KILL", "--no-new-privs"]
-        if not self._access.url.startswith("rest:"):
+        if not self._is_stored_by_node:
             return setpriv
 
         # Another node controls the files of a `rest:` repository, so read them without root and with limited memory.
@@ -392,7 +415,7 @@ class Restic:
     async def _start(
         self, arguments: Sequence[str], timeout_s: float, variables: Mapping[str, str] | None = None
     ) -> AsyncIterator[tuple[ChildProcess, asyncio.Timeout]]:
-        """Start restic, and check its exit status when the block ends. If the block fails, restic is killed."""
+        """Start restic, and check its exit status when the block ends. If the block fails, restic is stopped."""
         command = f"restic {arguments[0]}"
         if shutil.which("restic") is None:
             raise BackupFailed("restic is not installed: run 'apt-get install restic' on every node")
@@ -402,8 +425,9 @@ class Restic:
         environment = {"PATH": os.environ.get("PATH", os.defpath), **self.environment, **(variables or {})}
         async with start_child(argv, env=environment, stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
             stderr_reader = asyncio.create_task(_read_bounded(process.stderr, ERROR_BYTES_MAX))
+            unlocking = nullcontext() if "--no-lock" in arguments else self.unlock_on_error(process.interrupt)
             try:
-                async with asyncio.timeout(timeout_s) as deadline:
+                async with unlocking, asyncio.timeout(timeout_s) as deadline:
                     yield process, deadline
                     if status := await process.wait():
                         raise self._build_failure(command, status, await stderr_reader)

@@ -296,7 +296,7 @@ class BackupWorker:
             ref, arguments, restic.environment, snapshot=run.snapshot, files=restic.files
         )
         with restic.translate_errors():
-            async with restic_job as job:
+            async with restic_job as job, restic.unlock_on_error(job.interrupt):
                 snapshot, _ = await read_summary(job.read)
                 await job.wait()
         if not snapshot:

@@ -68,6 +68,26 @@ async def test_a_dump_that_fails_or_is_cut_never_becomes_a_snapshot(tmp_path: Pa
 
 
 @pytest.mark.full
+async def test_a_cancelled_run_removes_its_lock(tmp_path: Path) -> None:
+    is_reading = asyncio.Event()
+
+    async def produce_forever(write: dumps.Write) -> None:
+        await write(bytes(16 << 20))  # more than the pipe holds, so restic has its lock by the end
+        is_reading.set()
+        await asyncio.Future()
+
+    async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic, asyncio.timeout(120):
+        await restic.prepare()
+        run = asyncio.create_task(restic.store_stream("dump", "volume", produce_forever))
+        await is_reading.wait()
+
+        run.cancel()
+        await asyncio.wait([run])
+
+        assert (await restic.ensure_exists(), await restic.list_snapshots()) == ([], [])
+
+
+@pytest.mark.full
 async def test_the_lock_of_a_killed_run_does_not_stop_later_backups(tmp_path: Path) -> None:
     """volsync#1042. The lock's process id stays in use, as after a reboot, so restic does not consider it stale."""
     async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic:

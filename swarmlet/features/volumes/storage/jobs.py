@@ -18,7 +18,7 @@ from typing import Any
 from swarmlet._util.child_process import ChildProcess
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.volumes.errors import StorageError
-from swarmlet.features.volumes.storage.helper import MESSAGE_BYTES_MAX, SOCKET_NAME
+from swarmlet.features.volumes.storage.helper import INTERRUPT_MESSAGE, MESSAGE_BYTES_MAX, SOCKET_NAME
 
 CHUNK_BYTES = 256 * 1024
 STOP_TIMEOUT_S = 10.0
@@ -68,6 +68,12 @@ class Job:
             reply = await self._loop.sock_recv(self._control, MESSAGE_BYTES_MAX)
         status, errors = json.loads(reply) if reply else (-1, "the volume helper stopped: see 'swarmlet doctor'")
         return status, errors
+
+    async def interrupt(self) -> None:
+        """Send SIGINT to the job if it still runs, and wait for its exit."""
+        with suppress(OSError):
+            await self._loop.sock_sendall(self._control, INTERRUPT_MESSAGE)
+            await self._loop.sock_recv(self._control, MESSAGE_BYTES_MAX)
 
     async def stop(self) -> None:
         """Kill the job if it still runs, and wait until it can no longer write."""

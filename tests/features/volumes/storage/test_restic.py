@@ -1,6 +1,7 @@
 """Running restic in the helper's jail."""
 
 import asyncio
+import subprocess
 from collections.abc import AsyncIterator
 
 import pytest
@@ -71,3 +72,16 @@ async def test_restic_reads_a_snapshot_and_fills_an_incoming_copy(
     await other.activate(SECOND)
 
     assert describe(await other.mount_path(SECOND)) == describe(path)
+
+
+async def test_an_interrupted_backup_removes_its_lock(store: VolumeStore, repository: dict[str, str]) -> None:
+    with (await create(store) / "endless").open("wb") as file:
+        file.truncate(1 << 40)
+    environment = {**repository, "RESTIC_PROGRESS_FPS": "10"}
+
+    async with store.run_restic(FIRST, ["backup", "--json", "/data"], environment) as job, asyncio.timeout(120):
+        await job.read()  # it reports progress only once it has its lock
+        await job.interrupt()
+
+    listing = ("env", *map("=".join, repository.items()), "restic", "--no-cache", "--no-lock", "-q", "list", "locks")
+    assert await asyncio.to_thread(subprocess.check_output, listing) == b""

@@ -18,6 +18,8 @@ CONFINED_IMAGE_NAME = "disk.img"
 CONFINED_MOUNT_NAME = "disk"
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}"
 """Volume ids and tree names. They have no dots, so they cannot collide with the names above."""
+INTERRUPT_MESSAGE = b"interrupt"
+"""Asks for SIGINT for a running job. An older helper kills the job at any message."""
 MESSAGE_BYTES_MAX = 128 * 1024
 PROGRESS_STEP_BYTES = 1 << 20
 """A pass into a snapshot prints one character whenever it has read this much."""

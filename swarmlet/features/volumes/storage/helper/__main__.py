@@ -13,7 +13,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.features.volumes.storage.helper import MESSAGE_BYTES_MAX, Refused
+from swarmlet.features.volumes.storage.helper import INTERRUPT_MESSAGE, MESSAGE_BYTES_MAX, Refused
 from swarmlet.features.volumes.storage.helper.linux import fork
 from swarmlet.features.volumes.storage.helper.operations import OPERATIONS
 
@@ -45,7 +45,7 @@ def serve(directory: Path, is_child: bool) -> None:
 
 
 def _supervise(directory: Path, connection: socket.socket) -> None:
-    """Run one job, kill it if the client leaves, and report how it ended."""
+    """Run one job, interrupt it on request, kill it if the client leaves, and report how it ended."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     connection.settimeout(REQUEST_TIMEOUT_S)
     # A request comes with two descriptors: the job's standard input and its standard output.
@@ -66,8 +66,11 @@ def _supervise(directory: Path, connection: socket.socket) -> None:
     watched = [stderr_reader, connection.fileno()]
     while True:
         readable, _, _ = select.select(watched, [], [])
-        if stderr_reader not in readable:
-            # The connection is readable, which means that the client has left.
+        if stderr_reader not in readable and _wants_interruption(connection):
+            # Not the whole group, since the job may need its children to clean up, as restic needs ssh.
+            os.kill(job_pid, signal.SIGINT)
+        elif stderr_reader not in readable:
+            # The client has left.
             os.killpg(job_pid, signal.SIGKILL)
             watched = [stderr_reader]
         elif chunk := os.read(stderr_reader, 65536):
@@ -78,6 +81,14 @@ def _supervise(directory: Path, connection: socket.socket) -> None:
     status = os.waitstatus_to_exitcode(os.waitpid(job_pid, 0)[1])
     with suppress(OSError):
         connection.send(json.dumps([status, errors.decode(errors="replace")]).encode())
+
+
+def _wants_interruption(connection: socket.socket) -> bool:
+    """Read from a readable connection, and return whether its client asks for SIGINT, as opposed to having left."""
+    try:
+        return connection.recv(MESSAGE_BYTES_MAX) == INTERRUPT_MESSAGE
+    except OSError:
+        return False
 
 
 def _run_job(directory: Path, request: bytes, streams: list[int]) -> None:

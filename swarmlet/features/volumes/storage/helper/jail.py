@@ -7,6 +7,7 @@ programs read-only. It has its own processes, no network, and only the capabilit
 
 import os
 import resource
+import signal
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
@@ -144,6 +145,7 @@ def _enter_namespaces(has_network: bool) -> None:
     _unshare(CLONE_NEWNS | CLONE_NEWIPC | CLONE_NEWPID | (0 if has_network else CLONE_NEWNET))
     # Only a child enters the new PID namespace. As in a shell, its death by signal N becomes the status 128 + N.
     if child := os.fork():
+        signal.signal(signal.SIGINT, lambda number, _frame: os.kill(child, number))
         status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         os._exit(status if status >= 0 else 128 - status)
     call("prctl", PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)
