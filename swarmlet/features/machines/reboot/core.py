@@ -5,7 +5,7 @@
   only if the request has accepted that.
 - The step is copied to the node's record, where the controllers read it. `build_reboot_write` changes both at once, so
   however the reboot ends, no node stays marked. The operator's own cordon is never touched.
-- Every step has a time limit, after which the reboot stops for good.
+- Every step has a time limit, after which the reboot stops for good. It stops at once if no wait can help.
 """
 
 from collections.abc import Iterator, Sequence
@@ -52,9 +52,12 @@ class NodePlan(Struct, frozen=True):
             return self.obstacle
         if self.loses_quorum and not reboot.accepts_quorum_loss:
             return "the cluster would lose its quorum, which was not in the plan"
-        if unaccepted := [service for service in self.downtime if service not in reboot.accepted_downtime]:
-            return f"{', '.join(unaccepted)} would be down, which was not in the plan"
-        return ""
+        unaccepted = self.list_unaccepted_downtime(reboot)
+        return _describe_unplanned_downtime(unaccepted) if unaccepted else ""
+
+    def list_unaccepted_downtime(self, reboot: Reboot) -> list[ServiceId]:
+        """Return the services that would be down, although the reboot's request has not accepted that."""
+        return [service for service in self.downtime if service not in reboot.accepted_downtime]
 
 
 class Decision(Struct, frozen=True):
@@ -106,6 +109,10 @@ def build_reboot_write(state: ClusterState, reboot: Reboot, reason: str) -> Tran
     return transaction
 
 
+def _describe_unplanned_downtime(services: Sequence[ServiceId]) -> str:
+    return f"{', '.join(services)} would be down, which was not in the plan"
+
+
 def _end(reboot: Reboot, failure: str = "") -> Reboot:
     return _begin_turn(reboot, None, reboot.step_started_at).model_copy(update={"failure": failure[:TEXT_CHARS_MAX]})
 
@@ -153,8 +160,15 @@ class _Turn:
         reboot = self._reboot
         outcome = "could not be prepared"
         plan = plan_node(self._node, self._survey, self._impact)
+        work = next(self._find_work_in_progress(), "")
+        unaccepted = plan.list_unaccepted_downtime(reboot)
+        tied_services = [service for service in unaccepted if self._impact.is_tied(service, self._node)]
+        # Only work in progress, such as a move or a rollback, could still take these services off the node.
+        if tied_services and not work:
+            cause = _describe_unplanned_downtime(tied_services)
+            return Decision(_end(reboot, failure=f"{self._name} was not rebooted, because {cause}"))
         # The node takes tasks again during such a wait, because the work that it waits for may need that.
-        if obstacle := plan.find_refusal(reboot) or next(self._find_work_in_progress(), ""):
+        if obstacle := plan.obstacle or work or plan.find_refusal(reboot):
             return self._wait(obstacle, outcome, step=RebootStep.WAITING)
         if reboot.step is RebootStep.WAITING:
             baseline = measure_baseline(self._inputs, self._node)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from swarmlet.features.machines.reboot.core import abort
 from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.objects import DesiredTaskState
 from swarmlet.model.observed import FloatingIpStatus, Health, Liveness, NodeProblems, Phase
 from swarmlet.model.reboots import RebootStep
 from swarmlet.model.service.placement import Placement
@@ -114,6 +115,44 @@ def test_service_with_a_volume_stays_with_it_and_its_downtime_is_in_the_plan() -
     assert (record.accepted_downtime, record.failure) == ((APP,), "")
     assert [task.node for task in cluster.ready()] == [N2]
     assert not cluster.state.volume_operations
+
+
+@pytest.mark.parametrize("has_volume", [True, False], ids=["with a volume", "with a constraint"])
+def test_plan_that_is_made_between_two_tasks_of_a_service_has_its_downtime(has_volume: bool) -> None:
+    service = stateful() if has_volume else bound_to("n2")
+    cluster = deployed(service)
+    for stored in cluster.state.tasks.values():
+        assert cluster.commit(stored.build_update(desired=DesiredTaskState.STOP))
+    rolling = RollingReboot(cluster)
+    rolling.start("n2")
+    cluster.settle()
+
+    record = rolling.run()
+
+    assert (record.accepted_downtime, record.failure, rolling.shutdowns) == ((APP,), "", [N2])
+
+
+def test_plan_has_the_downtime_of_a_service_whose_volume_is_moving_to_the_host() -> None:
+    cluster = deployed(stateful())
+    begin_move(cluster)
+    (operation,) = cluster.state.volume_operations.values()
+    assert cluster.commit(operation.build_update(source=N2, target=N3))
+    rolling = RollingReboot(cluster)
+
+    rolling.start("n3")
+
+    assert rolling.record.accepted_downtime == (APP,)
+
+
+@pytest.mark.parametrize("has_volume", [True, False], ids=["with a volume", "with a constraint"])
+def test_unplanned_downtime_that_no_wait_can_avoid_stops_the_reboot_at_once(has_volume: bool) -> None:
+    rolling = RollingReboot(deployed(stateful() if has_volume else bound_to("n2")))
+    rolling.start("n2")
+    rolling.store(rolling.record.model_copy(update={"accepted_downtime": ()}))
+
+    rolling.step()
+
+    assert rolling.record.failure == "n2 was not rebooted, because web.app would be down, which was not in the plan"
 
 
 def test_volume_that_is_missing_after_the_reboot_stops_it() -> None:
