@@ -164,8 +164,8 @@ def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanit
                 build_hold_release(state, clone.name, inputs.now, [HoldOwner.SANITIZER])
             )
         elif not sanitizer_run.value.state.is_active:
-            error = f"its sanitizer did not succeed ({sanitizer_run.value.reason}): see 'swarmlet logs {service}'"
-            yield _build_failure(inputs, stored, error)
+            error = f"its sanitizer did not succeed ({sanitizer_run.value.reason})"
+            yield _build_failure(inputs, stored, error, command=f"swarmlet logs {service}")
         return
 
     # The sanitizer has not started yet. Services with a `hold` start after it, and all others must be healthy first.
@@ -173,7 +173,7 @@ def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanit
     if waiting := [other.spec.name for other in prerequisites if not is_rolled_out(state, other)]:
         if inputs.now - clone.step_since > START_TIMEOUT_S:
             error = f"{waiting[0]} was not healthy within {format_duration(START_TIMEOUT_S)}"
-            yield _build_failure(inputs, stored, f"{error}: see 'swarmlet diagnose {clone.name}'")
+            yield _build_failure(inputs, stored, error, command=f"swarmlet diagnose {clone.name}")
         return
     try:
         yield start_one_off_run(
@@ -188,5 +188,8 @@ def _build_step(inputs: ReconcileInput, stored: Versioned[Clone], step: CloneSte
     return stored.build_update(reason, step=step, step_since=inputs.now, operations=(), error=error)
 
 
-def _build_failure(inputs: ReconcileInput, stored: Versioned[Clone], error: str) -> Transaction:
+def _build_failure(inputs: ReconcileInput, stored: Versioned[Clone], error: str, command: str = "") -> Transaction:
+    """Fail a clone. `command` shows more, and is not offered for a temporary clone, which is gone by then."""
+    if command and not inputs.state.is_temporary_clone(stored.value.name):
+        error = f"{error}: see '{command}'"
     return _build_step(inputs, stored, CloneStep.FAILED, error[:REASON_CHARS_MAX])

@@ -112,8 +112,10 @@ def plan_clone(
                 )
             )
         elif not is_available(inputs, volume.node) or is_missing(inputs, volume):
-            remedy = f"wait, or run 'swarmlet restore {parent} --at now --as {name} --force'"
-            raise refuse(name, f"the data of volume {volume.name} is not available: {remedy}")
+            cause = f"the data of volume {volume.name} is not available"
+            if find_reserved_purpose(name):
+                raise refuse(name, cause)  # no user can make a clone of that name
+            raise refuse(name, f"{cause}: wait, or run 'swarmlet restore {parent} --at now --as {name} --force'")
         else:
             snapshots[volume.name] = SnapshotSource(volume.node, name_clone_snapshot(state.revision))
 

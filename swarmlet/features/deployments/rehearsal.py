@@ -27,6 +27,7 @@ from swarmlet.features.deployments.core.obstacles import BlockedAttempts, Obstac
 from swarmlet.features.deployments.plan.core import Plan
 from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.rehearsal_clone import RehearsalClone
+from swarmlet.features.deployments.stages.awaited_data import await_rehearsal_data
 from swarmlet.features.deployments.undo.rollback_requests import changes_services, list_kept_services
 from swarmlet.features.rehearsals.activity import ActivityMeter
 from swarmlet.features.rehearsals.core import comparison, verdicts
@@ -48,6 +49,7 @@ from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.memory.changes import ReleaseChanges
@@ -104,22 +106,23 @@ async def rehearse(background: Background, network: PeerNetwork) -> None:
         rehearsal.evidence.obstacles.insert(0, "A step on the clone has failed. Remove the cause, and try again.")
         rehearsal.evidence.diagnosis += background.redact(str(error)).splitlines()
     report = verdicts.build_report(rehearsal.evidence)
-    await background.commit(
-        lambda state, stored: build_report_record(state, stored, report, rehearsal.changes, agent.clocks.now())
-    )
+
+    def build(state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
+        inputs = replace(agent.take_snapshot().reconcile_input, state=state)
+        return build_report_record(inputs, stored, report, rehearsal.changes)
+
+    await background.commit(build)
 
 
 def build_report_record(
-    state: ClusterState,
-    stored: Versioned[Deployment],
-    report: RehearsalReport,
-    changes: ReleaseChanges | None,
-    now: float,
+    inputs: ReconcileInput, stored: Versioned[Deployment], report: RehearsalReport, changes: ReleaseChanges | None
 ) -> Transaction:
     """Return the transaction that ends a rehearsal, and remembers its verdict if a release was tried.
 
     Unless it has failed, the deployment is queued again, so that the leader plans it and decides on its next step.
     """
+    state = inputs.state
+    now = inputs.now
     assert stored.value.rehearsal is not None
     finished = stored.value.rehearsal.model_copy(update={"report": report})
     deployment = stored.value.model_copy(update={"rehearsal": finished})
@@ -127,7 +130,7 @@ def build_report_record(
         reason = f"its rehearsal has failed. {report.summary.rstrip('.')}"
         record = build_end(state, replace(stored, value=deployment), DeploymentStatus.FAILED, now, reason)
     else:
-        queued = deployment.with_status(DeploymentStatus.QUEUED, now)
+        queued = await_rehearsal_data(inputs, deployment).with_status(DeploymentStatus.QUEUED, now)
         record = build_write(queued, stored, f"rehearsal of {deployment.stack}: {report.outcome}")
     if changes is None or finished.is_for_preview:
         return record

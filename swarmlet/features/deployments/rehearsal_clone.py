@@ -31,6 +31,7 @@ from swarmlet.features.deployments.core.obstacles import Obstacle
 from swarmlet.features.deployments.plan.core import Plan
 from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.plan.release import require_credential
+from swarmlet.features.deployments.stages.awaited_data import REHEARSAL_ATTEMPTS_MAX
 from swarmlet.features.deployments.undo.rollback import build_rollback
 from swarmlet.features.deployments.undo.rollback_requests import plan_requested_rollback
 from swarmlet.features.diagnosis.stack_verdict import diagnose_stack
@@ -59,7 +60,6 @@ from swarmlet.workloads.controllers.stacks.commands import Release, build_stack_
 from swarmlet.workloads.controllers.stacks.deployments import has_completed, list_services
 from swarmlet.workloads.controllers.stacks.stopping import StackAction, build_action
 
-ATTEMPTS_MAX = 3
 CLONE_TTL_S = 1800.0
 """The clone expires unless it is renewed, so that it cannot outlive a rehearsal that the cluster has forgotten."""
 RENEWAL_S = 300.0
@@ -115,8 +115,9 @@ class RehearsalClone:
             earlier = stored.value.rehearsal
             assert earlier is not None
             attempts = earlier.attempts + 1 if is_attempt else earlier.attempts
-            if attempts > ATTEMPTS_MAX:
-                raise Obstacle(f"It was interrupted {ATTEMPTS_MAX} times. Try again when the cluster keeps its leader.")
+            if attempts > REHEARSAL_ATTEMPTS_MAX:
+                cause = f"It was interrupted {REHEARSAL_ATTEMPTS_MAX} times."
+                raise Obstacle(f"{cause} Try again when the cluster keeps its leader and its nodes.")
             attempt = earlier.model_copy(update={"clone": self.name, "attempts": attempts})
             transaction = stored.build_update(rehearsal=attempt)
             if earlier.clone in state.stacks:

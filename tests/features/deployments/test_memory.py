@@ -161,7 +161,7 @@ class Shop:
         planner = await self._load_planner(number)
         plan = await planner.plan(stored.value)
         changes = list_changes(self.state, plan.request.after, self.agent.vault, stored.value)
-        await self.submit(build_report_record(self.state, stored, report, changes, self.agent.clocks.now()))
+        await self.submit(build_report_record(self.agent.take_snapshot().reconcile_input, stored, report, changes))
         if self.get(number).status is DeploymentStatus.QUEUED:
             await self.replan(number)
         return self.get(number)

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from swarmlet.features.deployments.core.outcome import update_outcome
-from swarmlet.features.deployments.stages import conversions, overlap
+from swarmlet.features.deployments.stages import awaited_data, conversions, overlap
 from swarmlet.features.deployments.stages.saved_data import maintain_saved_data
 from swarmlet.features.deployments.undo import quiescence, rollback
 from swarmlet.features.deployments.undo.restores import build_restore_start, plan_restore
@@ -46,7 +46,6 @@ from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, list_services, refuse
 from swarmlet.workloads.controllers.stacks.holds import build_hold_release
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end, build_status
-from swarmlet.workloads.controllers.volumes.data_nodes import is_data_lost
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 from swarmlet.workloads.memory.record import build_memory_deletions
 
@@ -134,7 +133,9 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
         if deployment.status is DeploymentStatus.ROLLING_BACK and deployment.rolled_back_by:
             yield _follow_rollback(inputs, stored)
         is_held = deployment.status is DeploymentStatus.HELD
-        if is_held and (_has_awaited_data_returned(inputs, deployment) or _has_rival_withdrawn(state, deployment)):
+        if is_held and awaited_data.has_data_returned(inputs, deployment):
+            yield build_status(stored, awaited_data.resume_deployment(deployment, inputs.now))
+        elif is_held and _has_rival_withdrawn(state, deployment):
             yield build_status(stored, deployment.with_status(DeploymentStatus.QUEUED, inputs.now))
         # A rehearsal tries a deployment on a temporary clone of the stack, which is removed afterwards.
         clone = deployment.rehearsal.clone if deployment.rehearsal else ""
@@ -162,15 +163,6 @@ def _has_rival_withdrawn(state: ClusterState, deployment: Deployment) -> bool:
         if rival is not None and rival.value.status.is_outcome and not rival.value.is_activated:
             return True
     return False
-
-
-def _has_awaited_data_returned(inputs: ReconcileInput, deployment: Deployment) -> bool:
-    """Return whether a deployment is held for data that is available again, so that a new plan may let it pass."""
-    names: list[str] = []
-    for risk in deployment.unapproved_risks:
-        names += risk.awaited_volumes
-    volumes = [inputs.state.volumes[name].value for name in names if name in inputs.state.volumes]
-    return bool(names) and not any(is_data_lost(inputs, volume) for volume in volumes)
 
 
 def _expire_orphans(inputs: ReconcileInput, stack: StackName) -> Transaction | None:

@@ -218,5 +218,7 @@ def _list_rehearsal_risks(deployment: Deployment) -> list[Risk]:
         return []
     risks = list_found_risks(deployment.stack, report)
     if report.outcome is RehearsalOutcome.NOT_REHEARSED:
-        risks.insert(0, Risk(kind=RiskKind.NOT_REHEARSED, subject=deployment.stack, text=report.summary))
+        risk = Risk(kind=RiskKind.NOT_REHEARSED, subject=deployment.stack, text=report.summary)
+        # The end of the rehearsal has recorded this risk already if it awaits data.
+        risks.insert(0, next((recorded for recorded in deployment.risks if recorded.id == risk.id), risk))
     return risks

@@ -104,7 +104,8 @@ def judge_snapshot(
     unavailable_names = [volume.name for volume in volumes if is_data_lost(inputs, volume)]
     if unavailable_names:
         cause = f"The data of {format_name_list(unavailable_names)} is not available."
-        risk = _build_snapshot_risk(stack, cause, "it goes ahead by itself, with a snapshot, when the data is back")
+        # The promise is about this risk alone, since others may still hold the deployment then.
+        risk = _build_snapshot_risk(stack, cause, "this risk ends by itself when the data is back")
         return risk.model_copy(update={"awaited_volumes": tuple(unavailable_names)})
 
     smaller = "leave caches and bulk media out with 'x-swarmlet: {snapshot: false}' under their volumes"
