@@ -25,9 +25,10 @@ from swarmlet.model.encrypted_fields import (
 from swarmlet.model.ids import HIDDEN_PATH, ServiceId
 from swarmlet.model.mount_options import convert_option_values
 from swarmlet.model.objects import Service
+from swarmlet.model.quantities import format_size
 from swarmlet.model.redaction import HIDDEN, SOUNDS_SECRET, redact
 from swarmlet.model.service.ingress import HttpRoute
-from swarmlet.model.spec import Mount, ServiceSpec, TaskTemplate
+from swarmlet.model.spec import Mount, MountKind, ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Versioned
 from swarmlet.model.written_values import NOTHING_WRITTEN, WrittenValues
 
@@ -363,8 +364,43 @@ def _display_value(path: str, value: Any, written: WrittenValues) -> str | None:
         if path.startswith(prefix) and SOUNDS_SECRET.search(path.removeprefix(prefix)):
             return HIDDEN
     value = _hide_unwritten(path, value, written)
+    if _is_whole_mount(path, value):
+        return redact(_describe_mount(value))
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     return redact(text)
+
+
+def _is_whole_mount(path: str, value: Any) -> bool:
+    # A target may contain dots, so the path alone does not tell a mount from one of its fields.
+    return isinstance(value, dict) and path == f"template.mounts.{value.get('target')}"
+
+
+def _describe_mount(mount: Mapping[str, Any]) -> str:
+    """Describe a mount that is added or removed, with the settings that are not at their defaults."""
+    source = mount["source"]
+    labels = {
+        MountKind.BIND: f"host path {source}",
+        MountKind.VOLUME: f"volume {source}" if source else "anonymous volume",
+        MountKind.TMPFS: "tmpfs",
+    }
+    parts = [labels[MountKind(mount["kind"])]]
+    flags = {
+        "read_only": "read-only",
+        "is_external": "external",
+        "no_copy": "nocopy",
+        "seed": "with the project's files",
+    }
+    parts += [text for name, text in flags.items() if mount[name]]
+    if mount["size_bytes"]:
+        parts.append(f"size {format_size(mount['size_bytes'])}")
+    if mount["mode"]:
+        parts.append(f"mode {mount['mode']:04o}")
+    if mount["propagation"]:
+        parts.append(mount["propagation"])
+    parts += mount["options"]
+    for name, setting in mount["driver_options"].items():
+        parts.append(f"{name}: {HIDDEN if SOUNDS_SECRET.search(name) else setting}")
+    return ", ".join(parts)
 
 
 def _describe_file(value: Mapping[str, Any]) -> str:

@@ -3,6 +3,8 @@
 import base64
 from typing import Any
 
+import pytest
+
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.service.container import FileMount
@@ -139,3 +141,35 @@ def test_long_value_is_truncated() -> None:
     ((_, _, new),) = fields(a_service(), a_service(environment={"A": "x" * 10_000}))
 
     assert new and len(new) == TEXT_CHARS_MAX
+
+
+@pytest.mark.parametrize(
+    ("mount", "text"),
+    [
+        ({"kind": "volume", "source": "web_data"}, "volume web_data"),
+        ({"kind": "volume"}, "anonymous volume"),
+        ({"kind": "bind", "source": "/srv/data", "read_only": True}, "host path /srv/data, read-only"),
+        (
+            {"kind": "tmpfs", "size_bytes": 64 << 20, "mode": 0o1777, "options": ["noexec"]},
+            "tmpfs, size 64 MiB, mode 1777, noexec",
+        ),
+        ({"kind": "volume", "source": "v", "is_external": True, "no_copy": True}, "volume v, external, nocopy"),
+        ({"kind": "volume", "source": "v", "seed": "a", "seed_value": "b"}, "volume v, with the project's files"),
+    ],
+)
+def test_added_or_removed_mount_is_described_in_words(mount: dict[str, object], text: str) -> None:
+    mounting = a_service(mounts=[{"target": "/data", **mount}])
+
+    assert fields(a_service(), mounting) == [("volumes./data", None, text)]
+    assert fields(mounting, a_service()) == [("volumes./data", text, None)]
+
+
+def test_description_of_a_mount_hides_its_password_and_its_unwritten_options() -> None:
+    options = {"type": "cifs", "o": "username=ada,password=hunter2hunter2"}
+    mounting = a_service(mounts=[{"kind": "volume", "source": "v", "target": "/data", "driver_options": options}])
+
+    ((_, _, text),) = fields(a_service(), mounting)
+    unwritten = declared_fields(mounting.value.spec, WrittenValues(["type: cifs"]))["volumes./data"]
+
+    assert text is not None and "username=ada" in text and "hunter2" not in text
+    assert unwritten == f"volume v, type: cifs, o: {HIDDEN}"
