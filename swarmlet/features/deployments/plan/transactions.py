@@ -35,7 +35,7 @@ def build_transaction(plan: Plan, ruling: Ruling, input_writes: Transaction = _N
         case Passage.IS_ACTIVATED:
             transaction = build_changes(plan, deployment)
         case Passage.ENDS_UNCHANGED:
-            transaction = build_changes(plan, None).merge(build_write(deployment, stored))
+            transaction = build_changes(plan, None).merge(build_write(_with_source(plan, deployment), stored))
         case Passage.BEGINS_TO_WAIT:
             transaction = _build_first_wait(plan, deployment, stored, input_writes)
         case Passage.KEEPS_WAITING | Passage.ENDS_AFTER_REHEARSAL:
@@ -89,19 +89,15 @@ def _build_first_wait(
     images = {service.spec.template.image for service in change.services.values()}
     reserved = {image for image in images if "@" in image}
     reserved |= {f"{upload.repository}@{upload.digest}" for upload in uploads}
-
-    # Files that are too large have no source. If they change nothing, the stack keeps its own.
-    source = change.release.source
-    is_edit = change.release.is_edit
-    current = state.current_deployment(change.stack)
-    if not source and plan.activated is None and current is not None:
-        source = current.value.source
-        is_edit = current.value.is_edit
-
-    fields = {"reserved_images": tuple(sorted(reserved)), "source": source, "is_edit": is_edit}
-    waiting = deployment.model_copy(update=fields)
+    waiting = _with_source(plan, deployment).model_copy(update={"reserved_images": tuple(sorted(reserved))})
     record = build_write(waiting, stored) if stored else build_opening(state, waiting)
     return record.merge(input_writes).merge(build_uses(state, images, uploads))
+
+
+def _with_source(plan: Plan, deployment: Deployment) -> Deployment:
+    """Return a deployment that is not activated with its request's files, which 'swarmlet history' shows."""
+    release = plan.request.change.release
+    return deployment.model_copy(update={"source": release.source, "is_edit": release.is_edit})
 
 
 def _has_retries_waiting(inputs: ReconcileInput) -> bool:

@@ -95,7 +95,7 @@ def get_source(snapshot: ClusterSnapshot, call: Call[None, SourceQuery]) -> Sour
     number = call.query.deployment or require_stack(snapshot.state, stack).value.deployment
     deployment = require_deployment(snapshot.state, stack, number).value
     if not deployment.source:
-        cause = "it has changed nothing, it was restored or cloned, or its files are too large"
+        cause = "it has sent no files, it was restored or cloned, or its files are too large"
         raise NotFound(f"deployment {deployment.number} of {stack} has no source: {cause}")
     source = decrypt_source(snapshot.state, call.agent.vault, stack, deployment.source)
     visible_source = source if call.query.reveal else source.mask()

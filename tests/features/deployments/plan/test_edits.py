@@ -234,3 +234,17 @@ async def test_edit_that_was_copied_to_the_project_is_not_warned_about_again(clu
     await asyncio.to_thread(Path("compose.yaml").write_text, "services: {web: {image: 'web:3'}}")
 
     assert "edited" not in await cluster.run("plan shop")
+
+
+async def test_deployment_that_has_changed_nothing_keeps_its_own_source(cluster: Cluster) -> None:
+    compose = "services: {web: {image: 'web:1', deploy: {replicas: 0}}}"
+    await send(cluster, {"compose": compose, "starts": False})
+    opened = await (await cluster.api.post("/v1/stacks/shop/deployments", json={})).json()
+    request = {"deployment": opened["number"], "opened_at": opened["opened_at"], "starts": False}
+
+    reply = await send(cluster, request | {"compose": f"{compose}  # second"})
+    await send(cluster, {"compose": f"{compose}  # third", "starts": False})
+
+    assert (reply["deployment"], reply["status"]) == (2, "unchanged")
+    assert f"{compose}  # second" in await cluster.run("history shop 2 --source")
+    assert f"{compose}  # third" in await cluster.run("history shop --source")
