@@ -8,7 +8,7 @@ from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.backup_records.records import records_of
 from swarmlet.features.deployments.plan.core import Precedents
-from swarmlet.features.deployments.plan.decisions import find_replaced_edit, judge_supersession
+from swarmlet.features.deployments.plan.undone_decisions import find_replaced_edit, judge_supersession
 from swarmlet.model.deployments import Deployment, Risk, RiskKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.rehearsals import RehearsalOutcome
