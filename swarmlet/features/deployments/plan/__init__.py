@@ -3,8 +3,8 @@
 `planning.Planner` runs these steps for deploys, dry runs, rehearsals, updates and templates:
 
 1. `requests` parses the files, once (`compose_files`, `parser_process`, `edits`).
-2. `selection` selects the changes, without I/O: it encrypts the specs, stores mounted files (`bundles`), and runs
-   admission. The result has a preview of the state with the new services.
+2. With the images pinned, `selection` selects the changes without I/O: it encrypts the specs, stores mounted files
+   (`bundles`), and runs admission. The result has a preview of the state with the new services.
 3. `facts` gathers all that the decision needs: `findings` that take keys or the files, and measurements on nodes
    (snapshot sizes, `conversions`, `replaced_files`).
 4. `core.decide`, which is pure, returns the frozen `Plan`: its risks, and the stage in which its deployment begins.

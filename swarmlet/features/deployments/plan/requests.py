@@ -28,7 +28,7 @@ class ParsedRequest(NamedTuple):
     """A request with its parsed Compose files."""
 
     request: DeployRequest
-    """An edit is completed from the current deployment, and the stack's stored variables are left out."""
+    """The request as its source records it: an edit is completed, and stored variables are left out."""
     principal: Principal
     stack: "ParsedStack"
     files: "UntrustedFiles"
