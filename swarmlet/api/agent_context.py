@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from typing import Any, TypeVar
 
@@ -20,20 +20,17 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId
-from swarmlet.model.machines import Machine, MachineState
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
 from swarmlet.model.observed import Address, Liveness, ObservedState, PoolDecision, ServiceProblem, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.node.config.live import LiveConfig
 from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission import HTTP_PORTS, AdmissionContext
-from swarmlet.workloads.controllers import ReconcileInput
+from swarmlet.workloads.controllers import ReconcileInput, census
 from swarmlet.workloads.controllers.nodes.eligibility import NodeEligibility
 from swarmlet.workloads.controllers.nodes.feature_level import outdated_node_names
-from swarmlet.workloads.controllers.nodes.records import build_scheduler_node
 from swarmlet.workloads.controllers.view.volumes import VolumeRelations
 
-POOL_NOTES_MAX = 5
 SLICE_S = 0.005
 """How long building views may occupy the event loop before other tasks get a turn."""
 T = TypeVar("T")
@@ -54,6 +51,7 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
     https_port: int = 443
     """The port in `http_ports` that serves TLS, or 0."""
     local_node: NodeId = NO_NODE
+    clock_jumped_at: float = 0.0
 
     async def build_views(self, build: Callable[["ClusterSnapshot", T], ViewT], objects: Iterable[T]) -> list[ViewT]:
         """Build a view of each object from the current state, yielding to the event loop every `SLICE_S`."""
@@ -90,10 +88,17 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
         """The ids of the Raft voters, including the leader."""
         return frozenset(node for node, role in self.roles.items() if role in (RaftRole.LEADER, RaftRole.VOTER))
 
-    @property
+    @cached_property
     def reconcile_input(self) -> ReconcileInput:
         """This snapshot in the form that the leader's controllers take as input."""
-        return ReconcileInput(self.state, self.observed, self.now, voters=self.voters)
+        return ReconcileInput(
+            self.state,
+            self.observed,
+            self.now,
+            voters=self.voters,
+            clock_jumped_at=self.clock_jumped_at,
+            leader=self.leader,
+        )
 
     def node_name(self, node: NodeId) -> str:
         """Return a node's name, or its id if the name is unknown."""
@@ -110,18 +115,7 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
 
     def service_problem(self, service: ServiceId) -> ServiceProblem:
         """Return a service's problem as reported by the current leader. The message is empty if there is none."""
-        leader = self.observed.nodes.get(self.leader) if self.leader else None
-        problem = leader.problems.get(service) if leader else None
-        # If tasks fit on no node, add what the node autoscaler is doing about it.
-        if problem and problem.unplaceable and self.state.node_pools:
-            notes = []
-            for machine in self.find_coming_machines(service):
-                notes.append(f"node pool {machine.pool} is adding {machine.name}")
-            for decision in self.pool_decisions:
-                if decision.service == service:
-                    notes.append(f"node pool {decision.pool}: {decision.message}")
-            return problem.model_copy(update={"message": "; ".join([problem.message, *notes[:POOL_NOTES_MAX]])})
-        return problem or ServiceProblem(service=service, message="")
+        return census.find_reported_problem(self.reconcile_input, service)
 
     @property
     def pool_decisions(self) -> tuple[PoolDecision, ...]:
@@ -129,16 +123,9 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
         leader = self.observed.nodes.get(self.leader) if self.leader else None
         return leader.pool_decisions if leader else ()
 
-    def find_coming_machines(self, service: ServiceId) -> list[Machine]:
-        """Return the machines that were bought for a service's pending tasks and have not joined yet."""
-        machines = (stored.value for stored in self.state.machines.values())
-        pending_states = (MachineState.REQUESTED, MachineState.CREATED)
-        return [machine for machine in machines if machine.state in pending_states and service in machine.bought_for]
-
     def is_ready(self, task: Task) -> bool:
         """Return True if the task is ready and its node is alive."""
-        status = self.task_status(task)
-        return status is not None and status.ready and self.observed.liveness(task.node) is Liveness.ALIVE
+        return census.is_ready(self.observed, task)
 
     @cached_property
     def volume_relations(self) -> VolumeRelations:
@@ -148,24 +135,15 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
     @cached_property
     def eligibility(self) -> NodeEligibility:
         """The checker of which services may be placed on each node that is up."""
-        voters = self.voters
-        now = self.now
-        level = self.state.active_feature_level
-        scheduler_nodes = {}
-        for node in self.nodes_up():
-            observed = self.observed.nodes.get(node.id)
-            scheduler_nodes[node.id] = build_scheduler_node(node, observed, voters, now, level)
-        return NodeEligibility(scheduler_nodes, self.volume_relations.pinned)
+        return census.build_eligibility(self.reconcile_input, self.volume_relations)
 
     def nodes_up(self) -> list[Node]:
         """Return the nodes whose committed status is up."""
         return [node.value for node in self.state.nodes.values() if node.value.status is NodeStatus.UP]
 
-    def eligible_nodes(self, service: Service, has_task: Container[NodeId] = ()) -> list[NodeId]:
-        """Return the nodes that should run a task of a global service or job. `has_task` are the nodes that run one."""
-        allows_service = self.eligibility.allows_service
-        spec = service.spec
-        return [node.id for node in self.nodes_up() if allows_service(node, spec, has_task=node.id in has_task)]
+    def eligible_nodes(self, service: Service) -> list[NodeId]:
+        """Return the nodes that should run a task of a global service or job."""
+        return census.list_eligible_nodes(self.state, self.eligibility, service)
 
 
 class AgentContext(Struct, frozen=True):
@@ -235,6 +213,7 @@ class AgentContext(Struct, frozen=True):
             leader=self.consensus.leader_id,
             now=self.clocks.now(),
             local_node=self.node_id,
+            clock_jumped_at=self.clocks.clock_jumped_at,
             http_ports=ingress.ports,
             https_port=ingress.https_port,
         )

@@ -10,7 +10,8 @@ from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.node.settings import NodeSettings
-from swarmlet.workloads.admission.volumes import find_volumes_named
+from swarmlet.workloads.controllers.census import list_coming_machines
+from swarmlet.workloads.controllers.convergence import awaits_volume_operation, sum_declared_waits_s
 
 
 class ServiceProgress(NamedTuple):
@@ -42,24 +43,15 @@ def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequ
     pull_s = NodeSettings().image_silence_s if is_pulling else 0.0
     # A running job, a booting machine or a volume operation can take any time without visible progress.
     has_open_ended_work = (
-        steps[TaskStep.RUNNING] or snapshot.find_coming_machines(service.id) or _awaits_data(snapshot, service)
+        steps[TaskStep.RUNNING]
+        or list_coming_machines(snapshot.state, service.id)
+        or awaits_volume_operation(snapshot.state, service)
     )
     return ServiceProgress(
         steps={step: steps[step] for step in TaskStep if steps[step]},
         pull=PullView(done_bytes=done_bytes, total_bytes=total_bytes) if pulls else None,
-        quiet_s=None if has_open_ended_work else pull_s + _sum_declared_waits_s(service.spec),
+        quiet_s=None if has_open_ended_work else pull_s + sum_declared_waits_s(service.spec),
     )
-
-
-def _awaits_data(snapshot: ClusterSnapshot, service: Service) -> bool:
-    """Return whether an operation, such as a move or a restore, is in progress on one of the service's volumes."""
-    for mount in service.spec.template.mounts:
-        if not mount.source:
-            continue
-        volumes = find_volumes_named(snapshot.state, mount.source)
-        if any(map(snapshot.state.operation_of, volumes)):
-            return True
-    return False
 
 
 def _find_step(status: TaskStatus | None, spec: ServiceSpec) -> TaskStep | None:
@@ -74,17 +66,3 @@ def _find_step(status: TaskStatus | None, spec: ServiceSpec) -> TaskStep | None:
         return TaskStep.CHECKING
     steps = {Phase.PULLING: TaskStep.PULLING, Phase.STARTING: TaskStep.STARTING, Phase.BACKOFF: TaskStep.RESTARTING}
     return steps.get(status.phase)
-
-
-def _sum_declared_waits_s(spec: ServiceSpec) -> float:
-    """Sum the delays that a service configures for a rollout: health checks, canary hold, monitoring and stopping."""
-    template = spec.template
-    update = spec.rollout.update
-    canary = spec.rollout.canary
-    # A task may become healthy only at the last retry after its start period.
-    start_s = 0.0
-    for check in (template.health_check, template.readiness):
-        if check is not None:
-            start_s += check.start_period_s + check.retries * check.interval_s
-    hold_s = canary.hold_s if canary and canary.hold_s else 0.0
-    return start_s + hold_s + update.delay_s + update.batch_monitor_s + template.drain_s + template.stop_grace_period_s

@@ -5,11 +5,12 @@ A revision's changed values need the `inspect` permission, because they may hold
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
-
-from msgspec import Struct
+from math import inf
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.schema.services import (
+    Convergence,
+    ConvergenceView,
     FieldChangeView,
     PortView,
     RevisionView,
@@ -22,20 +23,27 @@ from swarmlet.api.service_progress import ServiceProgress, describe_progress
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.ids import ServiceId, service_id, stack_of
-from swarmlet.model.objects import DesiredTaskState, NodeStatus, Service, Task
+from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
 from swarmlet.model.redaction import HIDDEN
 from swarmlet.model.revisions import RolloutState
-from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
-from swarmlet.model.spec import ServiceMode, ServiceSpec, TaskTemplate
+from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import HTTP_PORTS
-from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deploy
+from swarmlet.workloads.controllers.census import Census, list_coming_machines, take_census
+from swarmlet.workloads.controllers.convergence import (
+    Failed,
+    Ready,
+    Verdict,
+    Waiting,
+    awaits_resume,
+    is_stuck,
+    judge_census,
+)
 from swarmlet.workloads.controllers.services import outage, revision_history
-from swarmlet.workloads.controllers.services.rollout import is_stuck
 from swarmlet.workloads.controllers.stacks.diff import FieldChange, diff_service_specs
-from swarmlet.workloads.controllers.view.task import occupies_node, slot_key
+from swarmlet.workloads.controllers.view.task import occupies_node
 from swarmlet.workloads.encryption.sources import load_written_values
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.seeds import find_desired_seed
@@ -58,121 +66,95 @@ async def service_views(
 
 def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
-    # Group the tasks. Stopping or restarting a service raises its `incarnation`, which supersedes its unfinished tasks.
-    tasks = [task.value for task in snapshot.state.tasks_of(service.id)]
-    # `wanted` are the tasks that should run, whatever their phase. `current` are the up-to-date ones among them.
-    wanted = [task for task in tasks if task.desired is DesiredTaskState.RUN and _has_slot(snapshot, task)]
-    superseded_ids = set()
-    for task in wanted:
-        if task.incarnation != service.incarnation and not _has_completed(snapshot, task):
-            superseded_ids.add(task.id)
-    current = [task for task in wanted if task.revision == service.revision and task.id not in superseded_ids]
-
-    # Count the desired, ready, updated and outdated replicas.
-    job = job_progress(snapshot.state, service) if service.spec.job else None
-    desired_count = job.desired if job else _desired_task_count(snapshot, service, wanted)
-    ready_or_completed = [task for task in wanted if snapshot.is_ready(task) or _has_completed(snapshot, task)]
-    # A task and its replacement may both be ready; together they fill one slot.
-    filled_slots = {slot_key(task, service.spec.mode) for task in ready_or_completed}
-    ready = job.ready if job else min(desired_count, len(filled_slots))
-    updated = sum(task.revision == service.revision and task.id not in superseded_ids for task in ready_or_completed)
-    outdated = len(wanted) - len(current)
-
-    # A problem that the scheduler reports takes precedence over the tasks' own failure messages.
-    placement_problem = snapshot.service_problem(service.id)
-    finished = [task for task in current if _has_completed(snapshot, task)]
-    unfinished = [task for task in current if task not in finished]
-    problem = placement_problem.message or _failure_reason(snapshot, unfinished)
-    rollout = None if job else rollout_view(snapshot.state, service)
-    is_rollout_done = rollout is None or rollout.state == RolloutState.DONE
-    stopping = sum(task.desired is DesiredTaskState.STOP and _still_runs(snapshot, task) for task in tasks)
-
-    # Derive the state. The first rule that applies decides.
-    if service.is_stopped:
-        unconfirmed_stops = _describe_unconfirmed_stops(snapshot, tasks)
-        may_still_run = superseded_ids or stopping or unconfirmed_stops
-        problem = unconfirmed_stops
-        state = ServiceState.PROGRESSING if may_still_run else ServiceState.STOPPED
-    elif service.hold:  # the reason why no new task may start yet, such as a restore of its data
-        state = ServiceState.PROGRESSING
-        problem = service.hold
-    elif job and job.state:  # a job has no state of its own while its run is active
-        state = job.state
-        problem = job.problem or placement_problem.message
-    elif (
-        not job
-        and updated == desired_count  # enough up-to-date tasks are ready
-        and len(current) == desired_count  # there are no surplus tasks
-        and not outdated
-        and is_rollout_done
-        and not any(status.in_observation for status in map(snapshot.task_status, current) if status)
-        and not _has_misplaced_tasks(snapshot, service, current)
-    ):
-        # The service has converged: all desired tasks are up to date, past their observation window and well placed.
-        state = ServiceState.HEALTHY
-        # The only problem left to show is the scheduler's reason why a task cannot leave a draining node.
-        problem = placement_problem.message if _on_draining_node(snapshot, wanted) else ""
-    elif problem and _is_failing(snapshot, current, placement_problem):
-        state = ServiceState.FAILING
-    else:
-        state = ServiceState.PROGRESSING
-
-    # A task in a crash loop can be ready between crashes, which must not make the service look healthy.
-    crash_looping_count = sum(status.crash_looping for status in map(snapshot.task_status, current) if status)
-    if crash_looping_count and not job and state is ServiceState.HEALTHY:
-        state = ServiceState.PROGRESSING
-        problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
+    inputs = snapshot.reconcile_input
+    census = take_census(inputs, service, lambda: snapshot.eligibility)
+    state, problem = _derive_state(snapshot, census)
 
     # A service is down if it should serve but has no ready task, unless it is merely starting normally.
-    lacks_ready_task = desired_count > 0 and not ready and outage.is_meant_to_serve(service)
-    is_between_tasks = bool(stopping) or not problem
+    lacks_ready_task = census.desired > 0 and not census.ready and outage.is_meant_to_serve(service)
+    is_between_tasks = bool(census.stopping) or not problem
     is_down = lacks_ready_task and (
-        state is ServiceState.FAILING or not _is_starting(snapshot, service, wanted, is_between_tasks)
+        state is ServiceState.FAILING or not _is_starting(snapshot, service, census.wanted, is_between_tasks)
     )
 
     # Collect the warnings that do not change the state.
     template = service.spec.template
     warnings = [
-        describe_node_inconsistencies(snapshot.observed, service, current, snapshot.http_ports),
+        describe_node_inconsistencies(snapshot.observed, service, census.current, snapshot.http_ports),
         describe_nodes_pinned_by_volumes(snapshot, service),
         _describe_rolled_back_files(snapshot.state, service),
     ]
-    if not crash_looping_count and not job:
-        warnings.append(_describe_recent_crashes(snapshot, current))
-    if finished and not job and _has_ports(template):
+    if not census.crash_looping and not census.job:
+        warnings.append(_describe_recent_crashes(snapshot, census.current))
+    has_finished_task = len(census.unfinished) < len(census.current)
+    if has_finished_task and not census.job and _has_ports(template):
         warnings.append("has exited with status 0, so nothing serves its ports")
 
     view = ServiceView.from_sources(
         service,
-        ServiceProgress() if state is ServiceState.HEALTHY else describe_progress(snapshot, service, wanted),
+        ServiceProgress() if state is ServiceState.HEALTHY else describe_progress(snapshot, service, census.wanted),
         purpose=snapshot.state.purpose_of(service.stack),
         name=service.spec.name,
         image=template.image,
         mode=format_service_mode(service.spec),
-        desired=desired_count,
-        ready=ready,
-        updated=updated,
-        outdated=outdated,
+        desired=census.desired,
+        ready=census.ready,
+        updated=census.updated,
+        outdated=census.outdated,
         asleep=snapshot.state.is_scaled_to_zero(service.id),
-        crash_looping=crash_looping_count,
-        stopping=stopping,
+        crash_looping=census.crash_looping,
+        stopping=census.stopping,
         ports=port_views(template),
         urls=list(dict.fromkeys(format_urls(snapshot, service.spec))),
         status="",  # chosen below, from the other fields
         state=state,
         is_down=is_down,
         problem=problem if service.is_stopped else "; ".join(filter(None, (problem, *warnings))),
-        verdict=_most_common_verdict(snapshot, wanted),
-        per_node=placement_problem.per_node if problem else {},
-        unplaceable=unplaceable_views(placement_problem),
-        rollout=rollout,
+        verdict=_most_common_verdict(snapshot, census.wanted),
+        per_node=census.placement.per_node if problem else {},
+        unplaceable=unplaceable_views(census.placement),
+        rollout=None if census.job else rollout_view(snapshot.state, service),
+        convergence=convergence_view(judge_census(inputs, census)),
     )
-    have_all_tasks_completed = bool(current) and not unfinished
+    have_all_tasks_completed = bool(census.current) and not census.unfinished
     view.status = _choose_status_word(view, has_finished=have_all_tasks_completed)
     # A skipped service runs only once and has already run on this data, so it has no tasks.
     if service.is_skipped and view.state is ServiceState.HEALTHY:
         view.status = "succeeded"
     return view
+
+
+def convergence_view(verdict: Verdict) -> ConvergenceView:
+    """Build the API representation of the judge's verdict."""
+    match verdict:
+        case Ready():
+            return ConvergenceView(verdict=Convergence.READY)
+        case Waiting(reason=reason, until=until):
+            return ConvergenceView(verdict=Convergence.WAITING, reason=reason, until=None if until == inf else until)
+        case Failed(reason=reason):
+            return ConvergenceView(verdict=Convergence.FAILED, reason=reason)
+
+
+def _derive_state(snapshot: ClusterSnapshot, census: Census) -> tuple[ServiceState, str]:
+    """Return how a service is at this instant, and its problem. Only the judge says whether to wait for it."""
+    service = census.service
+    job = census.job
+    if service.is_stopped:
+        unconfirmed_stops = _describe_unconfirmed_stops(snapshot, census.tasks)
+        may_still_run = census.has_superseded_tasks or census.stopping or unconfirmed_stops
+        return ServiceState.PROGRESSING if may_still_run else ServiceState.STOPPED, unconfirmed_stops
+    if service.hold:  # the reason why no new task may start yet, such as a restore of its data
+        return ServiceState.PROGRESSING, service.hold
+    if job and not job.is_active:
+        return ServiceState.FAILING if job.failure else ServiceState.HEALTHY, job.failure or census.placement.message
+    if not census.is_settled:
+        is_failing = bool(census.problem) and _is_failing(snapshot, census.current, census.placement)
+        return ServiceState.FAILING if is_failing else ServiceState.PROGRESSING, census.problem
+    # A task in a crash loop can be ready between crashes, which must not make the service look healthy.
+    if census.crash_looping:
+        return ServiceState.PROGRESSING, f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
+    # The only problem left to show is the scheduler's reason why a task cannot leave a draining node.
+    return ServiceState.HEALTHY, census.placement.message if _on_draining_node(snapshot, census.wanted) else ""
 
 
 def _is_starting(snapshot: ClusterSnapshot, service: Service, wanted: list[Task], is_between_tasks: bool) -> bool:
@@ -274,35 +256,6 @@ def describe_nodes_pinned_by_volumes(snapshot: ClusterSnapshot, service: Service
     return f"stays on {', '.join(sorted(pinned_node_names))}, {reason}" if pinned_node_names else ""
 
 
-def _has_slot(snapshot: ClusterSnapshot, task: Task) -> bool:
-    """Return whether a task counts as one of its service's replicas.
-
-    A global service's task (slot 0) on a node that is down does not count unless it has completed. It only stays
-    assigned in case the node returns.
-    """
-    node = snapshot.state.nodes.get(task.node)
-    is_away = node is not None and node.value.status is not NodeStatus.UP
-    if task.slot > 0:  # a task of a replicated service
-        return True
-    return not is_away or _has_completed(snapshot, task)
-
-
-def _desired_task_count(snapshot: ClusterSnapshot, service: Service, wanted: list[Task]) -> int:
-    """Return the service's replica count, or for a global service the number of nodes that should have a task."""
-    if service.spec.mode is ServiceMode.REPLICATED or service.is_stopped or service.is_skipped:
-        return snapshot.state.desired_replicas_of(service)
-    # A node with a completed task still counts after it has become ineligible, for example by a drain.
-    finished = {task.node for task in wanted if _has_completed(snapshot, task)}
-    return len(finished.union(snapshot.eligible_nodes(service, {task.node for task in wanted})))
-
-
-def _has_misplaced_tasks(snapshot: ClusterSnapshot, service: Service, tasks: list[Task]) -> bool:
-    """Return True if a task violates the current placement constraints, which the leader may not have seen yet."""
-    if not service.spec.placement.constraints and not service.spec.placement.platform:
-        return False
-    return any(snapshot.eligibility.misplacement_reason(service.id, service.spec, task.node) for task in tasks)
-
-
 def _has_ports(template: TaskTemplate) -> bool:
     return bool(template.published_ports or template.ingress_ports)
 
@@ -335,30 +288,6 @@ def _describe_rolled_back_files(state: ClusterState, service: Service) -> str:
     return ""
 
 
-def _still_runs(snapshot: ClusterSnapshot, task: Task) -> bool:
-    """Return whether a task's node is alive and reports the task as neither stopped nor exited."""
-    status = snapshot.task_status(task)
-    ended = status is None or status.phase in (Phase.STOPPED, Phase.EXITED)
-    return not ended and snapshot.observed.liveness(task.node) is Liveness.ALIVE
-
-
-def _has_completed(snapshot: ClusterSnapshot, task: Task) -> bool:
-    """Return whether a task has exited with status 0, according to its node or to the stored result."""
-    status = snapshot.task_status(task)
-    has_reported_success = status is not None and status.phase is Phase.EXITED and status.exit_code == 0
-    return has_reported_success or task.final_exit_code == 0
-
-
-def _failure_reason(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
-    """Return the most frequent status message of the tasks that are unready or in their observation window."""
-    messages: Counter[str] = Counter()
-    for task in tasks:
-        status = snapshot.task_status(task)
-        if status and status.message and (status.in_observation or not status.ready):
-            messages[status.message] += 1
-    return messages.most_common(1)[0][0] if messages else ""
-
-
 def _describe_recent_crashes(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
     """Describe a task that is ready between slow crashes, of which there have been too few for a crash loop."""
     for status in map(snapshot.task_status, tasks):
@@ -387,7 +316,7 @@ def _most_common_verdict(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
 def _is_failing(snapshot: ClusterSnapshot, tasks: list[Task], placement: ServiceProblem) -> bool:
     """Return whether a service cannot make progress: its tasks cannot be placed, have failed or are stuck."""
     # Unplaced tasks are no failure while a node pool is adding machines for them.
-    if (placement.unplaceable or placement.per_node) and not snapshot.find_coming_machines(placement.service):
+    if (placement.unplaceable or placement.per_node) and not list_coming_machines(snapshot.state, placement.service):
         return True
     statuses = [snapshot.task_status(task) for task in tasks]
     has_failed_task = any(status and status.phase is Phase.EXITED and status.exit_code != 0 for status in statuses)
@@ -420,11 +349,6 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
     canary = policy.canary
     if is_running and not rollout.rollback and canary is not None and rollout.step < len(canary.steps):
         canary_percent = canary.steps[rollout.step]
-        # A step without a hold time ends only when an operator resumes the rollout.
-        are_step_tasks_ready = rollout.step_reached_at > 0
-        awaits_resume = canary.hold_s is None and are_step_tasks_ready
-    else:
-        awaits_resume = rollout.state is RolloutState.PAUSED
 
     auto_rollback = (
         is_running
@@ -432,7 +356,10 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
         and state.last_healthy_revision(service.id, service.revision) is not None
     )
     return RolloutView.from_sources(
-        rollout, canary_percent=canary_percent, awaits_resume=awaits_resume, auto_rollback=auto_rollback
+        rollout,
+        canary_percent=canary_percent,
+        awaits_resume=awaits_resume(service, rollout),
+        auto_rollback=auto_rollback,
     )
 
 
@@ -472,37 +399,6 @@ def change_view(change: FieldChange, may_inspect: bool) -> FieldChangeView:
     before = None if change.before is None else HIDDEN
     after = None if change.after is None else HIDDEN
     return FieldChangeView(key=change.key, before=before, after=after)
-
-
-class JobProgress(Struct, frozen=True):
-    """A job's progress, expressed like that of a service."""
-
-    desired: int
-    ready: int
-    state: ServiceState | None
-    """None while the run is active; the state then follows from its tasks."""
-    problem: str = ""
-
-
-def job_progress(state: ClusterState, service: Service) -> JobProgress:
-    """Return a job's progress. A scheduled job is always converged, any other once its run has succeeded."""
-    policy = service.spec.job
-    assert policy is not None, f"{service.id} is not a job"
-    if policy.schedule or service.is_stopped:
-        return JobProgress(desired=0, ready=0, state=ServiceState.HEALTHY)
-    run = job_run_awaited_by_deploy(state, service)
-    if run is None:
-        if service.is_skipped:  # it runs only once, and has already run on this data
-            return JobProgress(desired=0, ready=0, state=ServiceState.HEALTHY)
-        return JobProgress(desired=policy.completions, ready=0, state=None)
-    match run.state:
-        case RunState.SUCCEEDED:
-            return JobProgress(run.completions, run.succeeded, ServiceState.HEALTHY)
-        case RunState.FAILED | RunState.CANCELLED:
-            why = f"run {run.number} {'has' if run.state is RunState.FAILED else 'was'} {run.state}: {run.reason}"
-            return JobProgress(run.completions, run.succeeded, ServiceState.FAILING, why)
-        case RunState.PENDING | RunState.RUNNING:
-            return JobProgress(run.completions, run.succeeded, None)
 
 
 def describe_node_inconsistencies(

@@ -1,7 +1,8 @@
 """Wait until services have converged, or their tasks have stopped.
 
 - A service change is followed to its end. The exit status is 0 only if every task of the requested revision became
-  ready (or completed). A rollback, or a rollout that waits for an operator, is reported as a failure.
+  ready (or completed). The cluster's judge decides that (`ServiceView.convergence`), and when to give up. A rollback,
+  or a rollout that waits for an operator, is reported as a failure.
 - The wait for stopping tasks depends on their service's grace period, not on a fixed time. Tasks on unreachable nodes
   are not waited for.
 """
@@ -12,7 +13,7 @@ from http import HTTPStatus
 from typing import TypeVar
 
 from swarmlet.api.common_endpoints import LIST_SERVICES
-from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView, TaskView
+from swarmlet.api.schema.services import Convergence, RolloutView, ServiceView, TaskView
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.output import ProgressPrinter, format_count, format_task_count
 from swarmlet.cli.service_progress import measure_services, show_services
@@ -22,8 +23,6 @@ from swarmlet.client import ApiClient, ApiError, is_transient_error
 from swarmlet.errors import ActionFailed, SwarmletError
 
 ConvergingT = TypeVar("ConvergingT", StackView, ServiceView)
-STUCK_TIMEOUT_S = 8.0
-"""Stop waiting, and report the reason, once a service has been failing for this long and nothing else advances."""
 TERMINAL_PHASES = ("stopped", "exited")
 STOP_MARGIN_S = 30.0
 """Time allowed beyond the longest grace period, for open connections, the container engine and status reports."""
@@ -67,10 +66,9 @@ def wait_converged(
     `requested` maps services to their expected revisions. Other services must keep the revision of the first poll.
 
     Raises:
-        NotConverged: On timeout or lack of progress, or if the rollout is failing, paused, rolled back or superseded.
+        NotConverged: On timeout, if a service has failed, or if a rollout is paused, rolled back or superseded.
     """
     expected_revisions = dict(requested or {})
-    stuck_since: float | None = None
     with progress.live():
         for view in poll_until_timeout(poll, timeout_s, progress):
             services = view.services if isinstance(view, StackView) else [view]
@@ -79,25 +77,14 @@ def wait_converged(
                 raise RolloutEnded(f"{removed[0]} was removed by a rollback or by another deployment")
             for service in services:
                 _check_rollout_continues(service, expected_revisions.setdefault(service.id, service.revision))
-            if all(service.state is ServiceState.HEALTHY for service in services):
+            verdicts = {service.convergence.verdict for service in services}
+            if verdicts <= {Convergence.READY}:
                 return view
-
-            allowed_quiet_s = measure_services(services, progress)
-            if not _is_stuck(services):
-                stuck_since = None
-            elif not stuck_since:
-                stuck_since = progress.elapsed_s
-            # Give up early once a service has been stuck for `STUCK_TIMEOUT_S`, and nothing has advanced in that time.
-            if stuck_since is not None:
-                stuck_s = progress.elapsed_s - stuck_since
-                if stuck_s >= STUCK_TIMEOUT_S and progress.stalled_s >= STUCK_TIMEOUT_S:
-                    break
-            # Without an explicit timeout, give up when nothing advances for longer than a healthy rollout would pause.
-            if timeout_s is None and progress.stalled_s >= STALL_TIMEOUT_S + allowed_quiet_s:
+            if Convergence.FAILED in verdicts:
                 break
     # The message must make clear that the cluster keeps trying after the command exits.
-    unhealthy = [service for service in services if service.state is not ServiceState.HEALTHY]
-    reasons = "; ".join(map(_format_unconverged_reason, unhealthy))
+    unready = [service for service in services if service.convergence.verdict is not Convergence.READY]
+    reasons = "; ".join(f"{service.name}: {service.convergence.reason}" for service in unready)
     remedy = "the cluster is still retrying where a restart policy allows it"
     raise NotConverged(f"not healthy after {progress.elapsed_s:.0f} s: {reasons}", remedy)
 
@@ -126,18 +113,6 @@ def is_move_stalled(
     return progress.stalled_s >= STALL_TIMEOUT_S + allowed_quiet_s + grace_s
 
 
-def _is_stuck(services: list[ServiceView]) -> bool:
-    """Return whether a service is stuck with no prospect of progress.
-
-    A rollout that will roll back automatically does not count, because its outcome is more informative. Nothing counts
-    while tasks are stopping, because they may still hold the missing resources.
-    """
-    if any(service.stopping for service in services):
-        return False
-    stuck = [service for service in services if service.state is ServiceState.FAILING]
-    return any(service.rollout is None or not service.rollout.auto_rollback for service in stuck)
-
-
 def _check_rollout_continues(service: ServiceView, requested: str) -> None:
     """Raise `NotConverged` if a service cannot reach the `requested` revision without a person's action."""
     rollout = service.rollout
@@ -157,12 +132,6 @@ def _check_rollout_continues(service: ServiceView, requested: str) -> None:
 
 def _describe_next_steps(service: ServiceView) -> str:
     return f"see 'swarmlet service resume {service.id}' and 'swarmlet rollback {service.id}'"
-
-
-def _format_unconverged_reason(service: ServiceView) -> str:
-    reasons = "".join(f"; {node}: {reason}" for node, reason in sorted(service.per_node.items()))
-    count = f"{service.updated} of {service.desired} {'new tasks ' if service.outdated else ''}ready"
-    return f"{service.name}: {count}, {service.problem or 'still starting'}{reasons}"
 
 
 def wait_removed(client: ApiClient, stack: str, timeout_s: float | None, progress: ProgressPrinter) -> None:

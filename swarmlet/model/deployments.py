@@ -1,15 +1,12 @@
 """The history of a stack: one deployment for each attempt to deploy it or to roll it back.
 
-A deployment exists from the request on, and moves through these statuses until it has an outcome:
-
-    building -> queued -> [rehearsing] -> [held] -> [snapshotting] -> [converting] -> rolling out
-    -> observing -> healthy
+A deployment exists from the request on, and moves through the statuses of `TRANSITIONS` until it has an outcome.
 
 It is *activated* by the one transaction that gives the stack its services. Until then it has changed nothing. An
 activated deployment holds everything that a rollback to it needs. `Stack.deployment` names the current one.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Self
 
@@ -103,6 +100,39 @@ class DeploymentStatus(StrEnum):
     def is_outcome(self) -> bool:
         """Whether the deployment has ended. The current one's outcome can still change, as after a crash loop."""
         return not (self.is_waiting or self.blocks_volumes or self.is_rolling_out or self is self.ROLLING_BACK)
+
+
+_Status = DeploymentStatus
+_FIRST_STAGES = (_Status.SNAPSHOTTING, _Status.STOPPING, _Status.ROLLING_OUT)
+_PLANNED = (_Status.REHEARSING, _Status.HELD, *_FIRST_STAGES, _Status.UNCHANGED)
+_DROPPED = (_Status.FAILED, _Status.CANCELLED, _Status.SUPERSEDED)
+_UNDONE = (_Status.ROLLING_BACK, _Status.SUPERSEDED)
+_JUDGED = (_Status.HEALTHY, _Status.NOT_STARTED, _Status.FAILED, _Status.ROLLING_BACK, _Status.CANCELLED)
+
+TRANSITIONS: Mapping[DeploymentStatus, tuple[DeploymentStatus, ...]] = {
+    # Every record begins as `building`. It is first stored with a later status if it needs no client.
+    _Status.BUILDING: (_Status.QUEUED, *_PLANNED, _Status.RESTORING, *_DROPPED),
+    _Status.QUEUED: (*_PLANNED, _Status.REHEARSED, _Status.NOT_REHEARSED, *_DROPPED),
+    _Status.REHEARSING: (_Status.QUEUED, *_DROPPED),
+    _Status.HELD: (_Status.QUEUED, *_DROPPED),
+    _Status.RESTORING: (_Status.STOPPING, _Status.FAILED, _Status.CANCELLED),
+    _Status.SNAPSHOTTING: (_Status.CONVERTING, _Status.ROLLING_OUT, *_UNDONE),
+    _Status.STOPPING: (_Status.CONVERTING, _Status.ROLLING_OUT, *_UNDONE),
+    _Status.CONVERTING: (_Status.ROLLING_OUT, *_UNDONE),
+    _Status.ROLLING_OUT: (_Status.OBSERVING, *_JUDGED, _Status.SUPERSEDED),
+    # It does not return to `rolling out`, which a crashing task would cause with each restart.
+    _Status.OBSERVING: (*_JUDGED, _Status.SUPERSEDED),
+    _Status.ROLLING_BACK: (_Status.ROLLED_BACK, _Status.FAILED),
+    # These outcomes can change while the deployment is its stack's current one.
+    _Status.NOT_STARTED: (_Status.ROLLING_OUT, _Status.OBSERVING, *_JUDGED),
+    _Status.FAILED: (_Status.ROLLING_OUT, _Status.OBSERVING, *_JUDGED),
+    _Status.HEALTHY: (_Status.ROLLING_BACK, _Status.FAILED),
+}
+"""The statuses that may follow each status. One without a row is final. `Deployment.with_status` enforces this."""
+
+
+class IllegalTransition(ValueError):
+    """A deployment was to get a status that cannot follow its present one. That is a bug."""
 
 
 class DeploymentKind(StrEnum):
@@ -471,8 +501,20 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
         details = {"message": self.message or message, "commit_author": self.commit_author or commit_author}
         return self.model_copy(update=details)
 
+    def can_become(self, status: DeploymentStatus) -> bool:
+        """Return whether it has a status, or may get it next."""
+        return status is self.status or status in TRANSITIONS.get(self.status, ())
+
     def with_status(self, status: DeploymentStatus, now: float, /, **fields: FieldOf["Deployment"]) -> Self:
-        """Return a copy with a status and other changed fields. A new status is added to the timeline."""
+        """Return a copy with a status and other changed fields. A new status is added to the timeline.
+
+        Raises:
+            IllegalTransition: If `TRANSITIONS` lacks the step.
+        """
+        if not self.can_become(status):
+            raise IllegalTransition(
+                f"deployment {self.number} of {self.stack} is {self.status}, and cannot be {status}"
+            )
         if self.timeline and status is self.status:
             return self.model_copy(update=fields)
         # A flapping deployment keeps the beginning of its timeline, and its latest status.

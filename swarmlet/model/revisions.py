@@ -50,7 +50,7 @@ class Rollout(StoredModel, key=ROLLOUTS + "{service}"):
     is_paused_manually: bool = False
     """Whether the last pause was a user's, rather than the result of a failure."""
     failures_count_from: float = 0.0
-    """Failures before this time are ignored. Set on resume and after a clock jump."""
+    """Failures before this time are ignored. Set by a resume, a start, a change of the count and a clock jump."""
     step: int = 0
     """Canary: number of completed steps."""
     step_reached_at: float = 0.0

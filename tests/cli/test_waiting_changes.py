@@ -2,11 +2,10 @@
 
 from collections.abc import Iterator, Mapping
 from http.server import ThreadingHTTPServer
-from typing import Any
 
 import pytest
 
-from swarmlet.api.schema.services import PullView, RolloutView, ServiceState, ServiceView
+from swarmlet.api.schema.services import Convergence, ConvergenceView, PullView, RolloutView, ServiceState, ServiceView
 from swarmlet.api.schema.stacks import DeployReply, StackView
 from swarmlet.cli import convergence, waiting
 from swarmlet.cli.convergence import NotConverged, summarize_health, wait_converged
@@ -42,7 +41,6 @@ class Answers(JsonServer):
 def agent(monkeypatch: pytest.MonkeyPatch) -> Iterator[OneStack]:
     server = OneStack()
     monkeypatch.setattr(waiting, "POLL_S", 0.01)
-    monkeypatch.setattr(convergence, "STUCK_TIMEOUT_S", 0.05)
     with cli_pointed_at(server, monkeypatch):
         yield server
 
@@ -51,9 +49,11 @@ def a_service(state: ServiceState, revision: str = NEW, /, **rollout: object) ->
     view = RolloutView.model_validate(
         {"number": 2, "revision": revision, "state": "running", "started_at": 1.0, **rollout}
     )
+    verdict = Convergence.READY if state is ServiceState.HEALTHY else Convergence.WAITING
     return ServiceView(
         id="shop.web", stack="shop", name="web", image="web:2", mode="replicated", desired=3, ready=0, outdated=3,
         revision=revision, ports=[], state=state, problem="exits at once", rollout=view,
+        convergence=ConvergenceView(verdict=verdict),
     )  # fmt: skip
 
 
@@ -80,19 +80,14 @@ def test_a_revision_that_is_rolled_back_fails_the_command_with_its_reason(
         wait(desired)
 
 
-def test_stuck_rollout_without_rollback_fails_the_command(agent: OneStack) -> None:
-    agent.services = [a_service(ServiceState.FAILING)]
+def test_failure_ends_the_command_with_the_reason_of_the_judge(agent: OneStack) -> None:
+    failure = ConvergenceView(verdict=Convergence.FAILED, reason="0 of 3 new tasks ready, exits at once")
+    agent.services = [a_service(ServiceState.FAILING).model_copy(update={"convergence": failure})]
 
-    with pytest.raises(NotConverged, match="0 of 3 new tasks ready, exits at once"):
-        wait()
+    with pytest.raises(NotConverged, match=r"web: 0 of 3 new tasks ready, exits at once.*still retrying") as raised:
+        wait(timeout_s=None)
 
-
-def test_stuck_service_is_waited_for_while_tasks_are_stopping(agent: OneStack) -> None:
-    """Its host port is about to be free."""
-    stuck = a_service(ServiceState.FAILING).model_copy(update={"stopping": 1})
-    agent.services = [*[stuck] * 20, a_service(ServiceState.HEALTHY)]
-
-    assert wait()
+    assert "retrying" not in raised.value.cause
 
 
 def test_concurrent_deploy_is_reported(agent: OneStack) -> None:
@@ -129,39 +124,14 @@ def a_step(state: ServiceState = ServiceState.PROGRESSING, **fields: object) -> 
 
 
 @pytest.mark.parametrize("state", [ServiceState.PROGRESSING, ServiceState.FAILING])
-def test_a_pull_that_advances_outlasts_every_limit(
+def test_only_an_explicit_timeout_ends_a_wait_that_the_judge_continues(
     agent: OneStack, monkeypatch: pytest.MonkeyPatch, state: ServiceState
 ) -> None:
-    """A service is failing while it retries a pull that was interrupted."""
-    monkeypatch.setattr(convergence, "STALL_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(convergence, "STUCK_TIMEOUT_S", 0.3)
-    pulls = [a_step(state, pull=PullView(done_bytes=done, total_bytes=50)) for done in range(50)]
-    agent.services = [*pulls, a_step(ServiceState.HEALTHY)]
-
-    assert wait(timeout_s=None)
-
-
-def test_a_crash_loop_is_not_progress(agent: OneStack, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(convergence, "STALL_TIMEOUT_S", 0.1)
-    steps = ("starting", "checking health", "restarting")
-    crashes = [a_step(steps={step: 1}, problem=f"crash {number}") for number in range(100) for step in steps]
-    agent.services = [*crashes, a_step(ServiceState.HEALTHY)]
-
-    with pytest.raises(NotConverged, match="still retrying") as raised:
-        wait(timeout_s=None)
-
-    assert "retrying" not in raised.value.cause, "a rehearsal reports the cause after it has discarded its clone"
-
-
-@pytest.mark.parametrize("fields", [{"quiet_s": 600.0}, {"quiet_s": None}])
-def test_declared_waits_and_running_jobs_end_only_at_an_explicit_timeout(
-    agent: OneStack, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any]
-) -> None:
     monkeypatch.setattr(convergence, "STALL_TIMEOUT_S", 0.0)
-    agent.services = [*[a_step(**fields)] * 5, a_step(ServiceState.HEALTHY)]
+    agent.services = [*[a_step(state)] * 20, a_step(ServiceState.HEALTHY)]
     assert wait(timeout_s=None)
 
-    agent.services = [a_step(**fields)]
+    agent.services = [a_step(state)]
     with pytest.raises(NotConverged):
         wait(timeout_s=0.05)
 

@@ -93,6 +93,25 @@ class ServiceState(StrEnum):
     """For a stack: no service is failing, but a progressing one is down."""
 
 
+class Convergence(StrEnum):
+    """Whether to wait for a service."""
+
+    READY = "ready"
+    """It has come up, or has completed its work."""
+    WAITING = "waiting"
+    FAILED = "failed"
+    """Further waiting is useless, unless something changes. The cluster keeps trying."""
+
+
+class ConvergenceView(ApiModel):
+    """The cluster's verdict on a service's start. Deployments, clones, backup tests and commands all go by it."""
+
+    verdict: Convergence
+    reason: str = ""
+    until: float | None = None
+    """The Unix time at which a wait ends in failure if nothing changes. Null if it has no such end."""
+
+
 class PortView(ApiModel):
     """A published port and its container port."""
 
@@ -217,6 +236,8 @@ class ServiceView(ApiModel):
     unplaceable: list[UnplaceableTasksView] = Field(default_factory=list)
     rollout: RolloutView | None = None
     """Null between a deploy and the leader's first reconcile pass."""
+    convergence: ConvergenceView = ConvergenceView(verdict=Convergence.WAITING)
+    """Unlike `state`, this allows for the time that a start takes, and for failures that a restart cures."""
 
     @property
     def argument(self) -> str:

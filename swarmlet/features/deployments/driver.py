@@ -21,7 +21,8 @@ from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Background, DeploymentMoved
 from swarmlet.features.deployments.core.log import LineKind, LogEvent
-from swarmlet.features.deployments.core.observation import Observer, list_observed_services
+from swarmlet.features.deployments.core.observation import Narrator
+from swarmlet.features.deployments.core.outcome import list_awaited_services
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.endpoints import BUILD_SILENCE_S_MAX
 from swarmlet.features.deployments.logs import DeploymentLogs, name_log
@@ -36,7 +37,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import Verdict, find_blocking_deployment
+from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end
 
 OBSERVATION_INTERVAL_S = 0.1
@@ -52,7 +53,7 @@ class _Watch(Struct):
     """What this leader remembers of one deployment. Times are monotonic."""
 
     first_seen_at: float
-    observer: Observer | None = None
+    narrator: Narrator | None = None
     """Created when the rollout begins, so that the time of the build does not count."""
     next_observation_at: float = 0.0
     has_background_work: bool = False
@@ -77,7 +78,6 @@ class Driver:
         snapshot = self._agent.take_snapshot()
         state = snapshot.state
         transactions: list[Transaction] = []
-        observations: dict[StackName, Verdict] = {}
         faults: dict[str, Exception] = {}
         wait_s = inf
 
@@ -102,16 +102,15 @@ class Driver:
                 else:
                     # This is the stack's current deployment, and its services have been allowed to start.
                     if time.monotonic() >= watch.next_observation_at:
-                        observations[deployment.stack] = self._observe(snapshot, deployment, watch)
+                        self._observe(snapshot, deployment, watch)
                     wait_s = min(wait_s, watch.next_observation_at - time.monotonic())
             except Exception as error:  # noqa: BLE001 - it fails only this stack
                 faults[f"stack {deployment.stack}"] = error
         self._watches = watches
 
-        jumped_at = self._term.clocks.clock_jumped_at
-        inputs = ReconcileInput(state, snapshot.observed, snapshot.now, clock_jumped_at=jumped_at)
+        inputs = snapshot.reconcile_input
         self._start_inquiries(inputs)
-        decisions = advance_deployments(inputs, observations)
+        decisions = advance_deployments(inputs)
         wake_at = min([snapshot.now + wait_s, *decisions.wake_at])
         return StepResult([*transactions, *decisions.transactions], wake_at, faults=faults | decisions.faults)
 
@@ -143,23 +142,22 @@ class Driver:
             if current and current.value.has_started and current.value.status not in final_statuses:
                 yield current
 
-    def _observe(self, snapshot: ClusterSnapshot, deployment: Deployment, watch: _Watch) -> Verdict:
-        """Measure the services of a stack's current deployment, and log their new steps."""
+    def _observe(self, snapshot: ClusterSnapshot, deployment: Deployment, watch: _Watch) -> None:
+        """Log the new steps of a stack's current deployment, and choose when to look at it again."""
         now = time.monotonic()
-        if watch.observer is None:
-            watch.observer = Observer(now)
+        if watch.narrator is None:
+            watch.narrator = Narrator(now)
         is_active = deployment.status.is_rolling_out
         watch.next_observation_at = now + (OBSERVATION_INTERVAL_S if is_active else IDLE_OBSERVATION_INTERVAL_S)
-        services = list_observed_services(snapshot.state, deployment)
-        views = [service_view(snapshot, service) for service in services]
-        if is_active and (lines := list(watch.observer.describe_news(views, now))):
+        services = list_awaited_services(snapshot.state, deployment)
+        views = [service_view(snapshot, service) for service in services] if is_active else []
+        if lines := list(watch.narrator.describe_news(views, now)):
             self._log_progress(snapshot, deployment, lines)
         if deployment.origin is Origin.GIT:
             for task in list_failed_tasks(snapshot, services):
                 if task.service not in watch.quoted_services:
                     watch.quoted_services.add(task.service)
                     self._term.spawn(self._log_task_output(deployment, task))
-        return watch.observer.observe(snapshot.state, views, now)
 
     async def _log_task_output(self, deployment: Deployment, task: Task) -> None:
         """Log a failed task's last lines at once, since a rollback removes the task."""

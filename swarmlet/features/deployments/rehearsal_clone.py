@@ -9,14 +9,12 @@ import secrets
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from math import inf
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from swarmlet._util.channel import run_with_background
 from swarmlet._util.waiting import wait_until
-from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_view
 from swarmlet.errors import SwarmletError
 from swarmlet.features.clones.creation import CloneBuilder
@@ -94,8 +92,6 @@ class RehearsalClone:
         self.is_for_preview = background.deployment.rehearsal.is_for_preview
         # A pull request must not give itself the network that its preview lacks.
         self.overrides = {} if self.is_for_preview else planner.parsed_stack.rehearsal_overrides
-        self._start_s = 0.0
-        """How long the current release has taken to become healthy on its own data."""
 
     @property
     def record(self) -> Clone:
@@ -150,11 +146,7 @@ class RehearsalClone:
         await self._wait_until(lambda: self.record.step in (CloneStep.CREATED, CloneStep.FAILED))
         if self.record.error:
             raise Obstacle(f"The stack could not be cloned, since {self.record.error}.")
-        # A first deployment fails soon on failing health checks, but a copied database may need long for its recovery.
-        began_at = time.monotonic()
-        failure = await self._wait_for_outcome() and await self.wait_until_healthy()
-        self._start_s = time.monotonic() - began_at
-        return failure
+        return await self._wait_for_outcome()
 
     async def restart_changing_services(self, kept_ids: Collection[str]) -> str:
         """Restart the services that the new release replaces, except some, but with the current release."""
@@ -201,8 +193,7 @@ class RehearsalClone:
         """Start the current release on the data that the new one has left."""
         clocks = self._agent.clocks
         await self._background.commit(lambda state, _: build_rollback(state, self.plan_rollback(), clocks.now()))
-        # A rollback fails soon on failing health checks too, although the old code may just be slow to start.
-        return await self._wait_for_outcome() and await self.wait_until_healthy(patience_s=2 * self._start_s)
+        return await self._wait_for_outcome()
 
     def label_volumes(self) -> dict[str, str]:
         """Return a label for each volume's name that is the same in every clone, such as `data` or `web:/cache`."""
@@ -358,23 +349,13 @@ class RehearsalClone:
         deployment = self._get_deployment()
         return "" if deployment.status is DeploymentStatus.HEALTHY else f"{deployment.reason or deployment.status}."
 
-    async def wait_until_healthy(self, patience_s: float = inf) -> str:
-        """Wait for all services, for as long as none has crashed or missed the deadline of its rollouts."""
-        began_at = time.monotonic()
+    async def wait_until_healthy(self) -> str:
+        """Wait for the judge's verdict on all services, and return the failure if there is one."""
         while True:
             self._require_clone()
-            snapshot = self._agent.take_snapshot()
-            is_healthy = True
-            for service in list_services(snapshot.state, self.name):
-                view = service_view(snapshot, service)
-                if view.state is ServiceState.HEALTHY:
-                    continue
-                is_healthy = False
-                is_overdue = time.monotonic() - began_at > min(patience_s, service.spec.rollout.deadline_s)
-                if is_overdue or obstacles.cannot_recover(snapshot.reconcile_input, view):
-                    return f"{view.name}: {view.problem or view.status}."
-            if is_healthy:
-                return ""
+            failure = obstacles.find_start_failure(self._agent.take_snapshot().reconcile_input, self.name)
+            if failure is not None:
+                return failure
             await asyncio.sleep(POLL_S)
 
     def _get_deployment(self) -> Deployment:

@@ -62,7 +62,8 @@ def gate_rollback(
     records: list[StoredModel] = []
     if recollection.breaks_old_code:
         # It has never had another status, since it is activated only now.
-        unstarted = deployment.model_copy(update={"timeline": (), "is_known_to_break_old_code": True})
+        new_record = {"status": DeploymentStatus.BUILDING, "timeline": (), "is_known_to_break_old_code": True}
+        unstarted = deployment.model_copy(update=new_record)
         deployment = unstarted.with_status(DeploymentStatus.STOPPING, now, applied_at=0.0)
         for service in list_services(after, target.stack):
             if service.spec.name in deployment.changed:

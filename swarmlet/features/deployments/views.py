@@ -2,7 +2,7 @@
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.service_views import rollout_view
-from swarmlet.features.deployments.core.observation import list_observed_services
+from swarmlet.features.deployments.core.outcome import list_awaited_services
 from swarmlet.features.deployments.core.progress import describe_volume_work
 from swarmlet.features.deployments.endpoints import DeploymentView
 from swarmlet.features.deployments.plan.risk_views import build_risk_views
@@ -47,7 +47,7 @@ def build_deployment_view(snapshot: ClusterSnapshot, deployment: Deployment, rea
 
 def _describe_pause(state: ClusterState, deployment: Deployment) -> str:
     """Describe the first rollout that waits for a person without having failed; empty if there is none."""
-    for service in list_observed_services(state, deployment):
+    for service in list_awaited_services(state, deployment):
         rollout = rollout_view(state, service)
         if rollout is None or not rollout.awaits_resume:
             continue

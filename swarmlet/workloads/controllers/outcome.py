@@ -71,6 +71,8 @@ class ReconcileInput(Struct, frozen=True):
     """The services that the pass must leave unchanged because reconciling them failed, each with its error."""
     clock_jumped_at: float = 0.0
     """The time just after the clock last jumped (`cluster_time`). Deadlines that were running restart from it."""
+    leader: NodeId | None = None
+    """The leader, if it is known. That saves the search for the node that gossips the services' problems."""
 
 
 def quarantine_unreadable(inputs: ReconcileInput) -> ReconcileInput:

@@ -5,11 +5,9 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
-from swarmlet.api.service_views import service_view
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import DutyCounters, Term
 from swarmlet.features.deployments.background import Background
-from swarmlet.features.deployments.core.observation import Observer, list_observed_services
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.deployments.plan import gate
@@ -25,7 +23,6 @@ from swarmlet.model.traffic import TrafficReport
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
-from swarmlet.workloads.controllers.stacks.deployments import Verdict
 from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_stack
 from tests.workloads.controllers.volume_builders import VOLUME
@@ -37,6 +34,8 @@ STACK = StackName("web")
 class Releases(FakeCluster):
     """A cluster whose leader also drives deployments, and whose tasks of `migrate` images exit."""
 
+    drives_deployments = True
+
     slow_images: set[str] = field(default_factory=set)
     """The `migrate` images whose tasks keep running."""
     stuck_images: set[str] = field(default_factory=set)
@@ -47,11 +46,15 @@ class Releases(FakeCluster):
     """What nodes report of the stack's traffic, if they have seen any. None is no answer."""
     examination: Examination = field(default_factory=Examination)
     """What the database servers say of themselves."""
-    _observers: dict[int, Observer] = field(default_factory=dict)
+    problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
+    """What the last reconcile pass has reported."""
 
     @property
     def inputs(self) -> ReconcileInput:
-        return ReconcileInput(self.state, self.observed, self.now)
+        nodes = dict(self.nodes)
+        if self.leader is not None:
+            nodes[self.leader] = replace(nodes[self.leader], problems=self.problems)
+        return ReconcileInput(self.state, replace(self.observed, nodes=nodes), self.now, leader=self.leader)
 
     def activate(
         self,
@@ -72,7 +75,8 @@ class Releases(FakeCluster):
 
     def open(self, status: DeploymentStatus = DeploymentStatus.BUILDING, **fields: object) -> int:
         """Store a deployment that is not activated, and return its number."""
-        deployment = create_deployment(self.state, STACK, "ada", self.now).with_status(status, self.now)
+        created = create_deployment(self.state, STACK, "ada", self.now)
+        deployment = created.model_copy(update={"status": status}).with_status(status, self.now)
         assert self.commit(gate.build_opening(self.state, deployment.model_copy(update=fields)))
         return deployment.number
 
@@ -87,8 +91,8 @@ class Releases(FakeCluster):
 
     def run(self, rounds: int = 30) -> None:
         for _ in range(rounds):
-            result = self.reconcile()
-            decisions = advance_deployments(self.inputs, self._observe(result.problems))
+            self.problems = self.reconcile().problems
+            decisions = advance_deployments(self.inputs)
             assert not decisions.faults
             assert all(map(self.commit, decisions.transactions))
             if answer := answer_inquiry(self.inputs, self.traffic, self.examination):
@@ -109,19 +113,6 @@ class Releases(FakeCluster):
                 return
             self.run(1)
         raise AssertionError(f"deployment {number} is not {status}: {self.outcomes()}")
-
-    def _observe(self, problems: Mapping[ServiceId, ServiceProblem]) -> dict[StackName, Verdict]:
-        state = self.state
-        current = state.current_deployment(STACK)
-        if current is None or not current.value.applied_at:
-            return {}
-        nodes = dict(self.observed.nodes)
-        if self.leader is not None:
-            nodes[self.leader] = replace(nodes[self.leader], problems=problems)
-        snapshot = ClusterSnapshot(state, replace(self.observed, nodes=nodes), {}, self.leader, self.now)
-        views = [service_view(snapshot, observed) for observed in list_observed_services(state, current.value)]
-        observer = self._observers.setdefault(current.value.number, Observer(self.now))
-        return {STACK: observer.observe(state, views, self.now)}
 
     def images(self) -> set[str]:
         """Return the images of the tasks that are running."""

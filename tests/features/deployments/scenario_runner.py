@@ -25,7 +25,7 @@ from swarmlet.model.spec import DependencyCondition, Resources, ServiceSpec
 from swarmlet.node.settings import NodeSettings
 from swarmlet.workloads.controllers.incremental import IncrementalReconciler
 from swarmlet.workloads.controllers.services.revision_history import resume_rollout
-from swarmlet.workloads.controllers.stacks.commands import build_restart, build_scale
+from swarmlet.workloads.controllers.stacks.commands import build_requested_scale, build_restart
 from tests.features.deployments.deployment_builders import STACK, Releases, service
 from tests.workloads.controllers.controllers_builders import MIB
 
@@ -55,7 +55,7 @@ class Scenario(Releases):
             case ["deploy", *_]:
                 self.activate(*map(parse_service, line.removeprefix("deploy").split(";")))
             case ["scale", name, count]:
-                assert self.commit(build_scale(self.state, identify(name), int(count), self.now))
+                assert self.commit(build_requested_scale(self.state, identify(name), int(count), self.now))
             case ["restart", name]:
                 assert self.commit(build_restart(self.state, identify(name), salt=str(self.now)))
             case ["resume", name]:
@@ -67,7 +67,6 @@ class Scenario(Releases):
             case ["elect", name]:
                 self.leader = NodeId(name)
                 self._passes = IncrementalReconciler()
-                self._observers.clear()
             case ["wait", duration]:
                 return list(self._wait(parse_duration_s(duration)))
             case _:

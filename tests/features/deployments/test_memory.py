@@ -149,7 +149,7 @@ class Shop:
 
     async def advance(self) -> None:
         """Commit one round of the leader's decisions."""
-        for transaction in advance_deployments(self.agent.take_snapshot().reconcile_input, {}).transactions:
+        for transaction in advance_deployments(self.agent.take_snapshot().reconcile_input).transactions:
             await self.submit(transaction)
 
     async def rehearse(

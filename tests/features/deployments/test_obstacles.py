@@ -56,7 +56,7 @@ def test_slow_start_is_awaited_and_then_blamed_on_the_deadline() -> None:
     cluster.reconcile()
     (task,) = cluster.tasks()
     cluster.publish(task, Phase.RUNNING, health=Health.UNHEALTHY, never_ready=True)
-    assert not obstacles.cannot_recover(cluster.inputs, view_app(cluster))
+    assert obstacles.find_start_failure(cluster.inputs, STACK) is None
     assert not obstacles.find_shortage(cluster.inputs, [view_app(cluster)])
 
     cluster.now += RolloutPolicy().deadline_s
@@ -69,7 +69,7 @@ def test_crash_is_neither_awaited_nor_excused() -> None:
     cluster.release(service("app:bad"))
     (task,) = cluster.tasks()
     cluster.publish(task, Phase.RUNNING, never_ready=True, restarts=3, crash_looping=True)
-    assert obstacles.cannot_recover(cluster.inputs, view_app(cluster))
+    assert obstacles.find_start_failure(cluster.inputs, STACK)
 
     cluster.now += RolloutPolicy().deadline_s
 

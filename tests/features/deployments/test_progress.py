@@ -3,7 +3,6 @@
 import pytest
 
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.deployments.core.observation import DEADLINE_MARGIN_S, FAILING_S_MAX
 from swarmlet.features.deployments.core.progress import ORPHANS_KEPT_S
 from swarmlet.features.deployments.plan import gate
 from swarmlet.features.deployments.plan.database_risks import find_unsaved_upgrades
@@ -22,6 +21,7 @@ from swarmlet.model.rehearsals import Finding, FindingKind, RollbackVerdict
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.convergence import DEADLINE_MARGIN_S
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 from swarmlet.workloads.controllers.stacks.lifecycle import ACTIVATED_KEPT_MAX, ATTEMPTS_KEPT_MAX
@@ -30,6 +30,7 @@ from tests.workloads.controllers.controllers_builders import a_stack
 from tests.workloads.controllers.volume_builders import PATH, report
 
 RISK = Risk(kind=RiskKind.DETACHES_DATA, subject="web_data", text="app no longer mounts its data")
+GRACE_S = int(RolloutPolicy().failure_grace_period_s)
 WAITING_STATUSES = [status for status in DeploymentStatus if status.is_waiting]
 
 
@@ -48,7 +49,7 @@ def running(cluster: Releases) -> Releases:
 def test_first_deploy_that_crashes_fails_soon_and_recovers_with_its_tasks(cluster: Releases) -> None:
     cluster.activate(service("app:bad"))
 
-    cluster.run_until(1, DeploymentStatus.FAILED, rounds_max=int(FAILING_S_MAX) + 6)
+    cluster.run_until(1, DeploymentStatus.FAILED, rounds_max=GRACE_S + 4)
     assert cluster.history()[0].reason.startswith("app: 0 of 1 ready")
     assert "exits at once" in cluster.history()[0].reason
 
@@ -67,7 +68,7 @@ def test_deployment_waits_for_the_node_of_its_data_until_its_deadline(cluster: R
     cluster.release(service("migrate:2", has_volume=True), service("app:2", after="migrate", has_volume=True))
 
     cluster.set_liveness("n1", Liveness.DEAD)
-    cluster.run(4 * int(FAILING_S_MAX))
+    cluster.run(4 * GRACE_S)
     assert cluster.statuses() == ["healthy", "rolling out"]
 
     if does_return:

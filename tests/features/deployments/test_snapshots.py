@@ -380,7 +380,7 @@ def test_leader_watches_for_the_end_of_the_tasks_that_it_stops_for_a_restore(clu
     while not cluster.state.services[ServiceId("web.app")].value.hold:
         cluster.run(1)
 
-    decisions = advance_deployments(cluster.inputs, {})
+    decisions = advance_deployments(cluster.inputs)
 
     assert decisions.wake_at and not decisions.transactions
 
@@ -486,10 +486,10 @@ def test_deployment_that_is_held_for_a_lost_node_is_planned_again_when_it_return
     cluster.deploy_services(app("1"))
     assert cluster.commit(cluster.state.nodes[NodeId("n1")].build_update(status=NodeStatus.DOWN))
     number = cluster.open(DeploymentStatus.HELD, risks=(judge(cluster, error="unreachable"),))
-    assert not advance_deployments(cluster.inputs, {}).transactions
+    assert not advance_deployments(cluster.inputs).transactions
 
     assert cluster.commit(cluster.state.nodes[NodeId("n1")].build_update(status=NodeStatus.UP))
-    assert all(map(cluster.commit, advance_deployments(cluster.inputs, {}).transactions))
+    assert all(map(cluster.commit, advance_deployments(cluster.inputs).transactions))
 
     assert cluster.stored(number).value.status is DeploymentStatus.QUEUED
 

@@ -7,13 +7,14 @@ publish statuses, one step at a time, under the test's control.
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Self
+from typing import ClassVar, Self
 
 import pytest
 from msgspec.structs import replace
 
 from swarmlet.cluster.raft.write_gate import prepare_transaction
 from swarmlet.cluster.store import Store, check_transaction, encode_transaction
+from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.model.exclusive import NO_LEASES, ExclusiveTaskLeases
 from swarmlet.model.frozen import encode
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
@@ -50,6 +51,7 @@ from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.model.volume_claims import unassigned_host_paths
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers import ReconcileResult
+from swarmlet.workloads.controllers.convergence import awaits_stack_rollback
 from swarmlet.workloads.controllers.incremental import IncrementalReconciler
 from swarmlet.workloads.controllers.isolation import ServiceFault, run_with_fault_isolation
 from swarmlet.workloads.controllers.outcome import ControllerSettings, ReconcileInput
@@ -159,6 +161,8 @@ class FakeCluster:
     """The initial feature level. A level in the store overrides it."""
     is_privileged: bool = True
     """If false, the `baseline` policy applies, as in a new cluster."""
+    drives_deployments: ClassVar[bool] = False
+    """Whether the test calls `advance_deployments` itself."""
     refused: list[Transaction] = field(default_factory=list)
     logged_bytes: int = 0
     """The total encoded size of all transactions."""
@@ -283,7 +287,30 @@ class FakeCluster:
         outcome = self.decide()
         for transaction in outcome.transactions:
             assert self.commit(transaction), f"refused: {transaction.reason}"
+        if not self.drives_deployments:
+            self.undo_failed_deployments()
         return outcome
+
+    def undo_failed_deployments(self) -> bool:
+        """Let the leader's real work on deployments roll back the stacks whose rollouts have paused for that."""
+        state = self.state
+        paused = [stored.value for stored in state.rollouts.values() if stored.value.is_paused_by_failure]
+        pairs = [
+            (state.services[rollout.service].value, rollout) for rollout in paused if rollout.service in state.services
+        ]
+        if not any(awaits_stack_rollback(state, service, rollout) for service, rollout in pairs):
+            return False
+        for _step in ("decide", "roll back"):
+            decisions = advance_deployments(ReconcileInput(self.state, self.observed, self.now))
+            assert not decisions.faults and all(map(self.commit, decisions.transactions))
+        return True
+
+    def forget_earlier_deployments(self) -> None:
+        """Leave the stacks nothing to return to, so that each failed service goes back by itself."""
+        state = self.state
+        for stack, history in state.deployments.items():
+            for number, stored in history.items():
+                assert number == state.stacks[stack].value.deployment or self.commit(stored.build_delete())
 
     def deploy(self, spec: StackSpec) -> None:
         assert self.commit(stacks_controller.build_deploy(self.state, spec, self.now))

@@ -5,7 +5,7 @@ Each text gives the cause and then the remedy. An empty one means that there is 
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from swarmlet.api.schema.services import ServiceState, ServiceView
+from swarmlet.api.schema.services import ServiceView
 from swarmlet.errors import SwarmletError
 from swarmlet.model.clones import Clone
 from swarmlet.model.git import GIT_SOURCES
@@ -15,6 +15,7 @@ from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.quantities import format_duration, format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
+from swarmlet.workloads.controllers.convergence import Failed, Wait, Waiting, judge
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.volumes.data_nodes import absence_s, node_name
@@ -75,18 +76,16 @@ def find_shortage(inputs: ReconcileInput, views: Sequence[ServiceView]) -> str:
     return ""
 
 
-def cannot_recover(inputs: ReconcileInput, view: ServiceView) -> bool:
-    """Return whether waiting for an unhealthy service is useless. A task that merely fails its checks may be busy."""
-    is_paused = view.rollout is not None and view.rollout.awaits_resume
-    if is_paused or view.crash_looping:
-        return True
-    if view.state is not ServiceState.FAILING:
-        return False
-    service = inputs.state.services[ServiceId(view.id)].value
-    for _, status in _list_current_tasks(inputs, service):
-        if status.phase is Phase.EXITED or status.parked or status.is_misconfigured or status.is_image_unavailable:
-            return True
-    return bool(view.unplaceable) or service.spec.job is not None
+def find_start_failure(inputs: ReconcileInput, stack: StackName) -> str | None:
+    """Return why a clone's services have not come up, "" if they have, or None while they are awaited."""
+    is_waiting = False
+    for service in list_services(inputs.state, stack):
+        verdict = judge(inputs, service)
+        # Nobody starts or resumes a service of a rehearsal.
+        if isinstance(verdict, Failed) or (isinstance(verdict, Waiting) and verdict.kind in (Wait.START, Wait.PERSON)):
+            return f"{service.spec.name}: {verdict.reason}."
+        is_waiting |= isinstance(verdict, Waiting)
+    return None if is_waiting else ""
 
 
 def require_preview_data(state: ClusterState, preview: StackName) -> tuple[StackName, tuple[str, ...]]:

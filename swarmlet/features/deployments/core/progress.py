@@ -9,7 +9,9 @@ stopped. Invariants:
 - A deployment is `rolled back` only once its rollback has become healthy.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import reduce
 
 from msgspec.structs import replace
 
@@ -35,15 +37,17 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_time
 from swarmlet.model.revisions import REASON_CHARS_MAX
+from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind, name_replaced_data
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volumes import OperationKind, OperationStep, VolumeOperation
-from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.admission import AdmissionError, Initiator
+from swarmlet.workloads.controllers.census import find_current_rollout
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.services import login_changes
+from swarmlet.workloads.controllers.services import login_changes, revision_history
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import Verdict, list_services, refuse
+from swarmlet.workloads.controllers.stacks.deployments import list_services, refuse
 from swarmlet.workloads.controllers.stacks.holds import build_hold_release
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end, build_status
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
@@ -63,13 +67,8 @@ ORPHANS_KEPT_S = 7 * 86_400.0
 """How long the history of a stack is kept if none of its deployments has created it."""
 
 
-def advance_deployments(inputs: ReconcileInput, observations: Mapping[StackName, Verdict]) -> Decisions:
-    """Return the next transactions of each stack.
-
-    Args:
-        observations: What the services of each stack's current deployment show (`observation.Observer`). A stack may
-            be left out, and then only the failure of a rollout changes its status.
-    """
+def advance_deployments(inputs: ReconcileInput) -> Decisions:
+    """Return the next transactions of each stack."""
     state = inputs.state
     decisions = Decisions()
     decisions.transactions += build_memory_deletions(state)
@@ -83,7 +82,7 @@ def advance_deployments(inputs: ReconcileInput, observations: Mapping[StackName,
             if stored.value.status is DeploymentStatus.ROLLING_BACK and not stored.value.rolled_back_by:
                 decisions.wake_at.append(inputs.now + POLL_S)
         with decisions.isolate(f"stack {stack}"):
-            steps = _advance_stack(inputs, stack, observations.get(stack))
+            steps = _advance_stack(inputs, stack)
             decisions.transactions += filter(None, steps)
 
     for stack in sorted({*state.deployments, *state.tables[SAVED_DATA].by["stack"]}):
@@ -120,7 +119,7 @@ def describe_volume_work(inputs: ReconcileInput, deployment: Deployment) -> str:
     return "; ".join(describe_progress(inputs, operation) for operation in running) or "finishing"
 
 
-def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict | None) -> Iterator[Transaction | None]:
+def _advance_stack(inputs: ReconcileInput, stack: StackName) -> Iterator[Transaction | None]:
     """Yield a stack's next transactions, and None for a deployment that has to wait."""
     state = inputs.state
     history = state.deployments[stack]
@@ -153,7 +152,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
     elif current.value.status is DeploymentStatus.ROLLING_BACK:
         yield _undo(inputs, current)
     elif current.value.has_started:
-        yield update_outcome(inputs, current, observed)
+        yield update_outcome(inputs, current)
 
 
 def _has_rival_withdrawn(state: ClusterState, deployment: Deployment) -> bool:
@@ -261,6 +260,7 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
         target = started[-1] if started else None
 
     notes: tuple[str, ...] = ("there is no healthy deployment to roll back to",)
+    steps: list[Transaction] = []
     if target is not None:
         login_change = login_changes.find_login_change(state, deployment.stack, target.activated_at)
         target = login_changes.with_new_logins(state, target, login_change)
@@ -277,12 +277,38 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
                 return rollback.build_rollback(state, planned, inputs.now, deployment.reason)
         except AdmissionError as error:
             notes = (f"it cannot be rolled back to deployment {target.number}: {error}"[:REASON_CHARS_MAX],)
+            if login_change is None:
+                steps += _roll_back_failed_services(inputs, deployment, planned)
     # There is no rollback, so the deployment fails with `notes` saying why. Its rollouts keep trying. Without
-    # `has_stalled`, the next observation would replace this outcome and its reason.
+    # `has_stalled`, the next verdict would replace this outcome and its reason.
     failed = deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes, has_stalled=True)
-    failure = build_status(stored, failed)
+    failure = reduce(Transaction.merge, steps, build_status(stored, failed))
     # Its services may have been stopped for a restore that has then failed. Those without a snapshot stay on hold.
     return failure.merge(build_hold_release(state, deployment.stack, inputs.now)) if deployment.has_started else failure
+
+
+def _roll_back_failed_services(inputs: ReconcileInput, failed: Deployment, refused: Deployment) -> list[Transaction]:
+    """Return the rollbacks of the services whose rollouts have failed, for a stack that cannot go back as a whole."""
+    state = inputs.state
+    steps = []
+    for service in list_services(state, failed.stack):
+        rollout = find_current_rollout(state, service)
+        if rollout is None or not rollout.is_paused_by_failure or service.hold:
+            continue
+        # The plan has kept the new image of a service that may have converted its files.
+        planned_spec = refused.services.get(service.spec.name)
+        target = state.last_healthy_revision(service.id, service.revision)
+        if planned_spec is None or target is None or planned_spec.template.image != target.spec.template.image:
+            continue
+        if service.spec.rollout.update.failure_action is FailureAction.ROLLBACK:
+            with suppress(AdmissionError):  # it stays paused, and the deployment's note has the cause
+                stored = state.services[service.id]
+                steps.append(
+                    revision_history.build_rollback(
+                        state, stored, target.number, inputs.now, rollout.reason, Initiator.CLUSTER, keep_replicas=False
+                    )
+                )
+    return steps
 
 
 def _follow_rollback(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.schema.services import FieldChangeView
 from swarmlet.api.schema.stacks import ImagePlanView, PlanView, RelativeMountView, ServicePlanView, TaskPlanView
-from swarmlet.api.service_views import format_service_mode, job_progress, port_views
+from swarmlet.api.service_views import format_service_mode, port_views
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.deployments.plan.distance_warnings import distance_warnings
 from swarmlet.features.deployments.plan.volume_changes import describe_volume_changes
@@ -21,6 +21,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.model.written_values import ALL_VALUES
 from swarmlet.workloads.admission.volume_warnings import volume_warnings
+from swarmlet.workloads.controllers.census import job_progress
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.controllers.stacks.diff import ServiceChange, diff_services
 from swarmlet.workloads.controllers.stacks.dry_run import DryRun, simulate_deploy

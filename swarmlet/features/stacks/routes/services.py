@@ -84,7 +84,7 @@ async def scale_service(call: Call[ScaleRequest]) -> WriteReply:
     """Set a service's replica count."""
     service = ServiceId(call.path["service"])
     request = call.body
-    return await call.commit(lambda state: stacks.build_scale(state, service, request.replicas, call.now()))
+    return await call.commit(lambda state: stacks.build_requested_scale(state, service, request.replicas, call.now()))
 
 
 @routes.handle(endpoints.RESTART_SERVICE)

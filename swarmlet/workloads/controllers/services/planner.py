@@ -19,6 +19,7 @@ from swarmlet.model.ids import NO_NODE, NodeId, TaskId
 from swarmlet.model.objects import NodeStatus, Service, StopCode
 from swarmlet.model.spec import ServiceMode
 from swarmlet.model.transaction import Versioned
+from swarmlet.workloads.controllers.convergence import describe_task_failure
 from swarmlet.workloads.controllers.dependencies import (
     DependencyWait,
     has_dependents_shutting_down,
@@ -90,8 +91,9 @@ def _plan_rollout_and_evictions(view: ClusterView, plan: ServicePlan) -> None:
     is_already_rolled_back = progress.rollback_transaction is not None
     if dependency_wait is not None and dependency_wait.is_permanent and not is_already_rolled_back:
         progress.fail_permanently(dependency_wait.description)
-    if progress.rollback_transaction is not None:
-        # The service is being rolled back, so any further decision would be made for the failed revision.
+    if progress.is_being_undone:
+        # Any further decision would be made for the failed revision, whose tasks may look ready again by now.
+        progress.report_pause()
         return
 
     # `context` has the limits that now apply to the rollout. While a dependency is unmet, no replica is updated.
@@ -425,7 +427,7 @@ def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
         new_task = slot.new_task
         if new_task is None:
             continue
-        if failure := rollout.describe_task_failure(new_task):
+        if failure := describe_task_failure(new_task.status):
             # The report shows a repeated message only once. The message gives no number of tasks, because that could
             # contradict the number in the rollout's own failure message.
             plan.report.add_message("the rollout waits for new tasks that do not become ready; the old ones are kept")

@@ -13,8 +13,7 @@ A slot is the place of one replica. The surge is the number of tasks that may ru
 - If a newer revision arrives midway, the intermediate revision's unfinished tasks stop first. Of several old tasks in a
   slot the newest ready one is kept.
 - A new task is available (its node has seen it stay ready through its observation window), in progress, or failed. On
-  an unreachable node it stays in progress. Failures count after the grace period plus the start period, and slowness
-  after `deadline_s`. All of this derives from the task and its last status, so every leader reaches the same verdict.
+  an unreachable node it stays in progress. The judge (`convergence`) says when it has failed.
 - Without an explicit `monitor`, windows overlap: a ready task frees its place for the next batch at once. Its old task
   then stops early only if that batch needs the room.
 """
@@ -25,13 +24,13 @@ from msgspec import Struct
 
 from swarmlet.model.ids import RevisionHash, TaskId
 from swarmlet.model.objects import Service, Task
-from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.revisions import NO_REVISION, RolloutState
 from swarmlet.model.service.rollout import RolloutPolicy, UpdateOrder, UpdatePolicy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition
-from swarmlet.workloads.controllers.changes.clock_skew import is_in_future, task_changed_at
+from swarmlet.workloads.controllers.changes.clock_skew import task_changed_at
 from swarmlet.workloads.controllers.changes.steps import StopDecision
+from swarmlet.workloads.controllers.convergence import Failed, Waiting, find_readiness_deadline, is_stuck, judge_task
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.task import ReplicaSlot, TaskReadiness, TaskRecord
 
@@ -364,10 +363,6 @@ def count_empty_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -
     return max(0, context.desired_replicas - len(slots))
 
 
-FAILING_RESTARTS = 3
-"""Restarts without becoming ready after which a task counts as failing."""
-
-
 def observation_window_s(state: ClusterState, task: Task, default_s: float, *, predates_agent: bool) -> float:
     """Return for how long a node must watch a newly ready task for crashes before the task counts as available.
 
@@ -443,89 +438,27 @@ def is_available(
 def rollout_failure_reason(
     view: ClusterView, record: TaskRecord, policy: RolloutPolicy, failures_count_from: float
 ) -> str:
-    """Return why a new task counts as failed for the rollout; empty if it does not yet.
-
-    A failing task gets a grace period, and a slow one has until a deadline. Both begin no earlier than
-    `failures_count_from`, which is for example the time when a paused rollout was resumed.
-    """
-    if record.readiness is TaskReadiness.ENDED:
-        return "" if record.succeeded else describe_task_failure(record)
-    if record.readiness not in (TaskReadiness.UNREADY, TaskReadiness.READY):
-        return ""  # without a current report from its node, the task stays in progress
-
-    # A failing task gets a grace period, since containers often start before their dependencies.
-    if is_failing(record.status):
-        counted_from = max(record.task.created_at, failures_count_from)
-        health_check = record.task.template.health_check
-        start_period_s = health_check.start_period_s if health_check else 0.0
-        grace_ends_at = counted_from + policy.failure_grace_period_s + start_period_s
-        view.schedule_reconcile(grace_ends_at)
-        if view.now >= grace_ends_at:
-            return describe_task_failure(record)
-
-    # A task that is merely slow has until the deadline.
-    if is_readiness_overdue(view, record, policy, failures_count_from):
-        return describe_task_failure(record) or f"is not ready after {policy.deadline_s:g} s"
-    return ""
+    """Return why the judge takes a new task for failed; empty if it does not yet."""
+    has_current_report = record.readiness in (TaskReadiness.ENDED, TaskReadiness.UNREADY, TaskReadiness.READY)
+    if record.status is None or not has_current_report:
+        return ""
+    node = record.node.observed if record.node else None
+    verdict = judge_task(record.task, record.status, node, policy, failures_count_from, view.now)
+    if isinstance(verdict, Waiting):
+        view.schedule_reconcile(verdict.until)
+    return verdict.reason if isinstance(verdict, Failed) else ""
 
 
 def is_readiness_overdue(
     view: ClusterView, record: TaskRecord, policy: RolloutPolicy, failures_count_from: float
 ) -> bool:
-    """Return whether an unready task has missed the rollout's deadline for becoming ready.
-
-    The time spent pulling the image does not count, as long as the node reports the pull's progress.
-    """
-    if record.readiness is not TaskReadiness.UNREADY:
+    """Return whether an unready task has missed its deadline for becoming ready."""
+    if record.status is None or record.readiness is not TaskReadiness.UNREADY:
         return False
-
-    status = record.status
-    observed_node = record.node.observed if record.node else None
-    is_awaiting_container = status is not None and status.is_awaiting_container
-    if is_awaiting_container and observed_node and observed_node.find_pull(record.task.template.image):
-        return False  # the node is still pulling the image
-
-    # Count from the task's creation plus the duration of its image pull, or from `failures_count_from` if later.
-    pull_s = status.pull_s if status else 0
-    counted_from = max(record.task.created_at + pull_s, failures_count_from)
-
-    # A task that has been ready gets the full time again from when it became unready. A failing task does not, because
-    # it could postpone the deadline with every restart.
-    if status is not None and not status.never_ready and not is_failing(status):
-        if is_in_future(status.changed_at, view.now):
-            return False  # the node's clock is ahead, so it is unknown when the task became unready
-        counted_from = max(counted_from, task_changed_at(view, record))
-
-    deadline = counted_from + policy.deadline_s
+    node = record.node.observed if record.node else None
+    deadline = find_readiness_deadline(record.task, record.status, node, policy, failures_count_from, view.now)
     view.schedule_reconcile(deadline)
     return view.now >= deadline
-
-
-def is_failing(status: TaskStatus | None) -> bool:
-    """Return whether the task is unlikely to become ready without a change, although it is still retried."""
-    if status is None or status.is_unobserved:
-        return False  # there is no report, or the container engine has not confirmed it since the agent started
-    if status.ready:
-        # A task that keeps crashing soon after it starts may be ready at this moment, between two crashes.
-        return status.in_observation and status.early_crashes >= FAILING_RESTARTS
-    if status.is_misconfigured:
-        return True
-    lacks_image = status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.missing_image)
-    # A slow start can use up the health check's retries. So "unhealthy" counts only for a task that was ready before,
-    # and a task that never was fails by its readiness deadline instead.
-    was_ready_before = not status.never_ready
-    is_unhealthy = status.health is Health.UNHEALTHY and was_ready_before
-    # A task is `parked` when it has failed so often that its node only rarely retries it.
-    return status.parked or status.restarts >= FAILING_RESTARTS or is_unhealthy or lacks_image
-
-
-def is_stuck(status: TaskStatus | None) -> bool:
-    """Return whether the task is failing, or its node currently cannot start it."""
-    if status is None or status.is_unobserved:
-        return False
-    # Before the container exists, a status message is the node's explanation of why it cannot start the task.
-    cannot_start = status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.message)
-    return is_failing(status) or cannot_start
 
 
 def is_stuck_since_creation(view: ClusterView, record: TaskRecord, policy: RolloutPolicy) -> bool:
@@ -535,24 +468,3 @@ def is_stuck_since_creation(view: ClusterView, record: TaskRecord, policy: Rollo
     if has_predecessor or not was_never_ready:
         return False
     return is_stuck(record.status) and view.now >= record.task.created_at + policy.failure_grace_period_s
-
-
-def describe_task_failure(record: TaskRecord) -> str:
-    """Describe why the task is not becoming ready; empty if it may just need more time."""
-    status = record.status
-    if status is None:
-        return ""
-    if status.phase is Phase.EXITED:
-        return status.message or f"exited with status {status.exit_code}"
-    if status.is_misconfigured:
-        return status.message
-    if status.health is Health.UNHEALTHY:
-        return status.message or "is unhealthy"
-    if status.phase is Phase.BACKOFF:
-        return status.message or "keeps exiting"
-    if status.restarts:
-        last_exit = "" if status.exit_code is None else f", the last time with exit status {status.exit_code}"
-        return f"keeps exiting{last_exit}"
-    if status.phase is Phase.PENDING:
-        return status.message
-    return ""

@@ -2,8 +2,9 @@
 
 - A rollout starts when the service's revision differs from that of its stored rollout, whose revision is then closed.
 - It fails when the share of failed new tasks exceeds the policy, or a task or the whole rollout misses its deadline.
-  The policy then either rolls back to the last healthy revision or pauses. A rollback is never rolled back, and a
-  paused rollout is not evaluated.
+  The judge (`convergence`) decides for each task. A paused rollout is not evaluated.
+- A failed rollout that a deployment has begun only pauses, and the deployment rolls the stack back. Any other one
+  returns to the last healthy revision by itself, if its policy says so. A rollback is never rolled back.
 - One crash in the observation window fails a new task, unless starting too early could explain it.
 - A crash loop within `CRASH_LOOP_BLAME_PERIOD_S` of a finished rollout's start marks its revision as failed until the
   tasks recover. With `on_crash_loop: rollback` it also rolls the revision back.
@@ -25,16 +26,23 @@ from msgspec.structs import replace
 from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import FieldOf
-from swarmlet.model.ids import NodeId, ServiceId, service_id
+from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
-from swarmlet.model.revision_links import init_dependencies, is_init_service
+from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy, compute_max_surge
 from swarmlet.model.spec import CrashLoopAction
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.admission import AdmissionError, Initiator
 from swarmlet.workloads.controllers.changes.clock_skew import task_changed_at
+from swarmlet.workloads.controllers.convergence import (
+    awaits_stack_rollback,
+    choose_failure_action,
+    describe_task_failure,
+    is_undone_by_deployment,
+    list_running_dependencies,
+)
 from swarmlet.workloads.controllers.services import kept_containers, login_changes, revision_history, rollout
 from swarmlet.workloads.controllers.services.canary_analysis import CanaryAnalysisRun, CanaryVerdict
 from swarmlet.workloads.controllers.services.rollout import (
@@ -114,6 +122,12 @@ class RolloutProgress(Struct):
         return self._rollout_policy.effective_update_policy(self._is_rolling_back)
 
     @property
+    def is_being_undone(self) -> bool:
+        """Whether the service is about to go back, by itself or with its stack."""
+        is_left_to_deployment = awaits_stack_rollback(self.view.state, self.service.value, self.rollout)
+        return self.rollback_transaction is not None or is_left_to_deployment
+
+    @property
     def _can_fail(self) -> bool:
         """Whether a failure would pause or roll back the rollout, rather than being ignored."""
         return self.rollout.state is RolloutState.RUNNING and self.policy.failure_action is not FailureAction.CONTINUE
@@ -139,7 +153,7 @@ class RolloutProgress(Struct):
         """
         context = self._build_context(slots)
         if context.is_halted:
-            self.message = f"the rollout is paused: {self.rollout.reason}".removesuffix(": ")
+            self.report_pause()
             return context
 
         # Blue-green: switch the traffic once every replica has a new task that is available (ready and stable).
@@ -150,6 +164,11 @@ class RolloutProgress(Struct):
                 # Start over, because the context was built before the switch.
                 return self.advance(slots)
         return self._advance_canary(context, slots)
+
+    def report_pause(self) -> None:
+        """Set `message` if the rollout is paused."""
+        if self.rollout.state is RolloutState.PAUSED:
+            self.message = f"the rollout is paused: {self.rollout.reason}".removesuffix(": ")
 
     def _build_context(self, slots: Collection[ReplicaSlot]) -> RolloutContext:
         """Combine the policy, the stored rollout and the tasks' failures into the rollout's current parameters."""
@@ -298,7 +317,11 @@ class RolloutProgress(Struct):
         if self.crash_loop_description and wants_rollback and may_roll_back:
             target = self._rollback_target()
             if target is not None:
-                self._roll_back(target, f"{self.crash_loop_description} (on_crash_loop: rollback)")
+                # A deployment undoes only those paused rollouts whose policy is to roll back.
+                has_policy = self._can_fail and self.policy.failure_action is FailureAction.ROLLBACK
+                is_left = has_policy and is_undone_by_deployment(self.view.state, self.service.value)
+                reason = f"{self.crash_loop_description} (on_crash_loop: rollback)"
+                self._go_back(target, reason, is_left_to_deployment=is_left)
                 return
         if not self._can_fail:
             return
@@ -359,7 +382,7 @@ class RolloutProgress(Struct):
             return ""
 
         first = looping_tasks[0]
-        example = f"{self.view.node_name(first.task.node)}: task {first.id} {rollout.describe_task_failure(first)}"
+        example = f"{self.view.node_name(first.task.node)}: task {first.id} {describe_task_failure(first.status)}"
         diagnosis = _diagnosis_suffix(looping_tasks)
         return f"{len(looping_tasks)} of {self.desired_replicas} tasks are in a crash loop: {example}{diagnosis}"
 
@@ -397,7 +420,7 @@ class RolloutProgress(Struct):
             return False  # no earlier revision was healthy, as in a first deploy
 
         # Check whether a task of any dependency was started or stopped during this rollout.
-        for dependency_id in _long_running_dependencies(self.service.value):
+        for dependency_id in list_running_dependencies(self.service.value):
             for dependency_task in self.view.tasks_of(dependency_id):
                 last_change_at = max(dependency_task.task.created_at, dependency_task.task.stopped_at)
                 if last_change_at >= self.rollout.started_at:
@@ -461,52 +484,25 @@ class RolloutProgress(Struct):
 
     def _fail(self, reason: str) -> None:
         """Pause the failed rollout or roll it back. If neither applies, it continues and only reports the failure."""
+        action = choose_failure_action(self.view.state, self.service.value, self.rollout)
         target = self._rollback_target()
-        if self.policy.failure_action is FailureAction.PAUSE:
-            self._pause(reason)
-        elif target is not None:
-            self._roll_back(target, reason)
-        elif self._should_fail_stack_deploy():
-            # This service has no revision to return to, but its stack has. `stacks.deployments` treats the paused
-            # rollout as a failure of the whole deploy.
+        if action is FailureAction.CONTINUE:
+            self.message = f"{reason}; there is no healthy revision to roll back to"
+        elif self.policy.failure_action is FailureAction.PAUSE or target is None:
             self._pause(reason)
         else:
-            self.message = f"{reason}; there is no healthy revision to roll back to"
+            self._go_back(target, reason, is_left_to_deployment=action is FailureAction.PAUSE)
 
     def _pause(self, reason: str) -> None:
         self._update_rollout(state=RolloutState.PAUSED, is_paused_manually=False, reason=reason[:REASON_CHARS_MAX])
-
-    def _should_fail_stack_deploy(self) -> bool:
-        """Return whether this service's failure should fail the stack's deploy, so that the stack can be rolled back.
-
-        This matters for a service that the deploy has added, which has no healthy revision of its own.
-        """
-        state = self.view.state
-        service = self.service.value
-        stored = state.current_deployment(service.stack)
-        if stored is None:
-            return False
-        deploy = stored.value
-        if deploy.is_rollback:
-            return False  # the deploy is itself a rollback, which is never rolled back
-        deployed_revision = deploy.changed.get(service.spec.name)
-        if deployed_revision != service.revision:
-            return False  # this revision of the service does not come from that deploy
-
-        # While a dependency is still rolling out, the service may be crashing only because the dependency is not up.
-        for dependency_id in _long_running_dependencies(service):
-            dependency_rollout = state.rollouts.get(dependency_id)
-            if dependency_rollout is not None and dependency_rollout.value.state is RolloutState.RUNNING:
-                return False
-        return state.last_healthy_deployment(deploy) is not None
 
     def _rollback_target(self) -> Revision | None:
         """Return the service's last healthy revision other than the current one, or None."""
         service = self.service.value
         return self.view.state.last_healthy_revision(service.id, service.revision)
 
-    def _roll_back(self, target: Revision, reason: str) -> None:
-        """Prepare the transaction that rolls the service back to `target`, or pause if that is unsafe or refused."""
+    def _go_back(self, target: Revision, reason: str, *, is_left_to_deployment: bool) -> None:
+        """Prepare the rollback to `target`, or pause if that is unsafe, refused, or the business of a deployment."""
         if self.view.state.purpose_of(self.service.value.stack) is ClonePurpose.REHEARSAL:
             self._pause(reason)  # the failed tasks stay, so that they can be examined
             return
@@ -520,6 +516,9 @@ class RolloutProgress(Struct):
             self._pause(
                 f"its old image is not started again, because the new one may have converted its files; {reason}"
             )
+            return
+        if is_left_to_deployment:
+            self._pause(reason)
             return
         try:
             self.rollback_transaction = revision_history.build_rollback(
@@ -647,12 +646,6 @@ class RolloutProgress(Struct):
             baseline = revision_history.capture_healthy_baseline(self.view.state, self.service.value, self.view.now)
             return {"baseline": baseline, "outcome": RevisionOutcome.HEALTHY}
         return {}
-
-
-def _long_running_dependencies(service: Service) -> list[ServiceId]:
-    """Return the service's dependencies, without the init services, which run once and exit."""
-    names = service.spec.depends_on.keys() - init_dependencies(service.spec)
-    return [service_id(service.stack, name) for name in names]
 
 
 def _diagnosis_suffix(failed_tasks: Iterable[TaskRecord]) -> str:

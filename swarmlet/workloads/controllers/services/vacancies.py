@@ -18,9 +18,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.model.objects import Service
+from swarmlet.workloads.controllers.convergence import is_failing
 from swarmlet.workloads.controllers.services import eviction, revision_history, rollout
 from swarmlet.workloads.controllers.services.plan import MissingTask, ServicePlan
-from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_failing
+from swarmlet.workloads.controllers.services.rollout import RolloutContext
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.task import ReplicaSlot, SlotKey, TaskRecord, slot_key
 

@@ -7,6 +7,7 @@ claims ports, it is also guarded against other stacks claiming any meanwhile.
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from functools import reduce
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -45,6 +46,8 @@ from swarmlet.workloads.admission import (
 )
 from swarmlet.workloads.admission.refusals import require_service, require_stack
 from swarmlet.workloads.controllers import dependencies
+from swarmlet.workloads.controllers.census import find_current_rollout
+from swarmlet.workloads.controllers.convergence import awaits_stack_rollback
 from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
 from swarmlet.workloads.controllers.services import revision_history
@@ -52,7 +55,7 @@ from swarmlet.workloads.controllers.services.upgraded_data import predates_conve
 from swarmlet.workloads.controllers.stacks import deployments, holds, lifecycle
 from swarmlet.workloads.controllers.stacks.image_pins import remember_removed_images
 from swarmlet.workloads.controllers.stacks.snapshot_scope import select_snapshot_volumes
-from swarmlet.workloads.controllers.stacks.stopping import restart_rollout_deadlines
+from swarmlet.workloads.controllers.stacks.stopping import restart_rollout_deadlines, restart_timers
 from swarmlet.workloads.controllers.view import pods
 
 
@@ -354,7 +357,8 @@ def _select_awaited_services(
             changed[name] = service.revision
         elif name in unfinished_names and not service.is_stopped and not deployments.is_rolled_out(state, service):
             changed[name] = service.revision
-            inherited.append(name)
+            if not _has_just_failed(state, stored.value):
+                inherited.append(name)
 
     # The outcome also depends on the "adjusted" services, which change without new tasks, as by being scaled. If no
     # service changes at all, the deploy is a retry, and the unhealthy services take their place.
@@ -371,6 +375,14 @@ def _select_awaited_services(
     adjusted = tuple(sorted(differing_names - changed.keys()))
     starts_task = any(_is_about_to_start(service, changed, inherited) for service in new_services.values())
     return AwaitedServices(changed, tuple(inherited), adjusted, starts_task)
+
+
+def _has_just_failed(state: ClusterState, service: Service) -> bool:
+    """Return whether a rollout has just failed, so that a deploy which comes before the rollback must answer for it."""
+    current = state.current_deployment(service.stack)
+    if current is None or current.value.is_quiescent:
+        return False  # the stack may be about to be restored, which a deploy overrules
+    return awaits_stack_rollback(state, service, find_current_rollout(state, service))
 
 
 def describe_deployment(
@@ -508,6 +520,12 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     guards = [stored.unchanged_precondition for stored in history.values() if stored.value.status.is_waiting]
     guards.append(RevisionPrecondition(f"{DEPLOYMENTS}{stack}/{deployments.next_deployment_number(state, stack)}", 0))
     return Transaction((*admission.compares, *guards), tuple(operations), reason=f"remove {stack}")
+
+
+def build_requested_scale(state: ClusterState, service: ServiceId, replicas: int, now: float) -> Transaction:
+    """Return `build_scale` with the time of the request, from which the judge counts. Raises `AdmissionError`."""
+    scaling = build_scale(state, service, replicas, now)
+    return reduce(Transaction.merge, restart_timers(state, service, now), scaling) if scaling.operations else scaling
 
 
 def build_scale(state: ClusterState, service: ServiceId, replicas: int, now: float = math.inf) -> Transaction:

@@ -16,7 +16,7 @@ from swarmlet.model.deployments import (
 )
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName, service_id
-from swarmlet.model.objects import DesiredTaskState, Service
+from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome, Rollout, RolloutState
@@ -27,10 +27,17 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import require_stack
+from swarmlet.workloads.controllers.census import find_current_rollout
+from swarmlet.workloads.controllers.convergence import (
+    Cause,
+    describe_failed_run,
+    find_recorded_failure,
+    list_exit_codes,
+)
 from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deploy
 
 
-class Verdict(Struct, frozen=True):
+class Outcome(Struct, frozen=True):
     """The status that a deployment should have now."""
 
     status: DeploymentStatus
@@ -39,29 +46,16 @@ class Verdict(Struct, frozen=True):
     """Whether the cluster should roll the whole stack back."""
 
 
-def judge_rollouts(state: ClusterState, deployment: Deployment) -> Verdict:
-    """Return what the rollouts of a stack's current deployment show, once its services have been allowed to start.
-
-    `HEALTHY` means that all have completed. The verdict is not final: a failed rollout can still complete.
-    """
-    changed_services = _list_named_services(state, deployment.stack, deployment.changed)
+def find_recorded_outcome(state: ClusterState, deployment: Deployment) -> Outcome | None:
+    """Return the failure of a started deployment that the stored state shows, and whether it calls for a rollback."""
     failures = []
-    for service in changed_services:
-        failure = _find_failure(state, deployment, service)
-        if failure is not None:
+    for service in _list_named_services(state, deployment.stack, deployment.changed):
+        if failure := _find_failure(state, deployment, service):
             failures.append(failure)
-    # Prefer a failure that calls for a rollback over one that does not.
     worst_failure = max(failures, key=lambda failure: failure.needs_rollback, default=None)
-
-    if deployment.status is DeploymentStatus.HEALTHY:
-        # A healthy deployment stays healthy, unless a service was rolled back later by `on_crash_loop: rollback`.
-        if worst_failure is not None and worst_failure.needs_rollback:
-            return worst_failure
-        return Verdict(DeploymentStatus.HEALTHY)
-    if worst_failure is not None:
-        return worst_failure
-    is_done = all(is_rolled_out(state, service) and not is_migrating(state, service) for service in changed_services)
-    return Verdict(DeploymentStatus.HEALTHY if is_done else DeploymentStatus.ROLLING_OUT)
+    # A healthy deployment stays healthy, unless a service was rolled back later by `on_crash_loop: rollback`.
+    is_ignored = deployment.status is DeploymentStatus.HEALTHY and worst_failure and not worst_failure.needs_rollback
+    return None if is_ignored else worst_failure
 
 
 def find_failed_task(state: ClusterState, observed: ObservedState, deployment: Deployment) -> str:
@@ -82,7 +76,7 @@ def find_failed_task(state: ClusterState, observed: ObservedState, deployment: D
 def has_failed_run(state: ClusterState, service: Service) -> bool:
     """Return whether a job or an init service has ended in failure at its current revision."""
     runs_once = service.spec.job is not None or is_init_service(service.spec)
-    return runs_once and bool(_describe_failed_run(state, service))
+    return runs_once and bool(describe_failed_run(state, service))
 
 
 def is_migrating(state: ClusterState, service: Service) -> bool:
@@ -95,7 +89,7 @@ def is_rolled_out(state: ClusterState, service: Service) -> bool:
     """Return whether a service has finished its rollout, or a job has succeeded. A scheduled job always counts."""
     if service.spec.job is not None:
         return bool(service.spec.job.schedule) or has_completed(state, service)
-    rollout = _current_rollout(state, service)
+    rollout = find_current_rollout(state, service)
     return rollout is not None and rollout.state is RolloutState.DONE
 
 
@@ -111,7 +105,7 @@ def has_completed(state: ClusterState, service: Service) -> bool:
     if service.spec.job is not None:
         run = job_run_awaited_by_deploy(state, service)
         return run is not None and run.state is RunState.SUCCEEDED
-    return set(_list_exit_codes(state, service)) == {0}  # it has tasks, and all have succeeded
+    return set(list_exit_codes(state, service)) == {0}  # it has tasks, and all have succeeded
 
 
 def list_skippable_services(state: ClusterState, stack: StackName) -> list[Service]:
@@ -139,21 +133,27 @@ def refresh_deployment(state: ClusterState, deployment: Deployment, now: float) 
     """
     services = list_services(state, deployment.stack)
     # Rollouts count only once the services were allowed to start, and a rollback in progress sets the outcome itself.
-    is_judged = deployment.has_started and deployment.status is not DeploymentStatus.ROLLING_BACK
-    if is_judged:
-        verdict = judge_rollouts(state, deployment)
-        # Rollouts prove a failure, but not always health: they say nothing about services that changed without new
-        # tasks (`adjusted`), or that are stopped.
-        is_any_stopped = any(service.is_stopped and service.spec.name in deployment.changed for service in services)
-        is_conclusive = not deployment.adjusted and not is_any_stopped
-        if verdict.status.is_outcome and (is_conclusive or verdict.status is not DeploymentStatus.HEALTHY):
-            deployment = deployment.with_status(verdict.status, now, reason=verdict.reason)
+    if deployment.has_started and deployment.status is not DeploymentStatus.ROLLING_BACK:
+        outcome = find_recorded_outcome(state, deployment) or _find_recorded_success(state, deployment)
+        if outcome is not None and deployment.can_become(outcome.status):
+            deployment = deployment.with_status(outcome.status, now, reason=outcome.reason)
 
     completed_names = tuple(service.spec.name for service in services if has_completed(state, service))
     deployment = deployment.model_copy(update={"completed": completed_names})
     if deployment.status.is_failure or deployment.status is DeploymentStatus.CANCELLED:
         return deployment
     return deployment.model_copy(update={"services": index_specs_by_name(services)})
+
+
+def _find_recorded_success(state: ClusterState, deployment: Deployment) -> Outcome | None:
+    """Return the outcome of a deployment whose rollouts have all completed, if that proves its health.
+
+    Rollouts say nothing about services that changed without new tasks (`adjusted`), or that are stopped.
+    """
+    for service in _list_named_services(state, deployment.stack, deployment.changed):
+        if service.is_stopped or not is_rolled_out(state, service) or is_migrating(state, service):
+            return None
+    return None if deployment.adjusted else Outcome(DeploymentStatus.HEALTHY)
 
 
 def list_services(state: ClusterState, stack: StackName) -> list[Service]:
@@ -327,34 +327,18 @@ def _list_named_services(state: ClusterState, stack: StackName, names: Iterable[
     return services
 
 
-def _current_rollout(state: ClusterState, service: Service) -> Rollout | None:
-    """Return the rollout of the service's current revision, or None if the leader has not started it yet."""
-    stored = state.rollouts.get(service.id)
-    return stored.value if stored and stored.value.revision == service.revision else None
-
-
-def _list_exit_codes(state: ClusterState, service: Service) -> list[int | None]:
-    """Return the stored exit code of each task of the service's revision; None for a task that has none."""
-    exit_codes = []
-    for stored in state.tasks_of(service.id):
-        task = stored.value
-        if task.desired is DesiredTaskState.RUN and task.revision == service.revision:
-            exit_codes.append(task.final_exit_code)
-    return exit_codes
-
-
-def _find_failure(state: ClusterState, deployment: Deployment, service: Service) -> Verdict | None:
-    """Return the deployment's verdict if this service, which it has changed, has failed or was rolled back."""
+def _find_failure(state: ClusterState, deployment: Deployment, service: Service) -> Outcome | None:
+    """Return the deployment's outcome if this service, which it has changed, has failed or was rolled back."""
     name = service.spec.name
     deployed_hash = deployment.changed[name]
-    rollout = _current_rollout(state, service)
+    rollout = find_current_rollout(state, service)
 
-    def build_failure(reason: str, *, rolls_back: bool) -> Verdict:
+    def build_failure(reason: str, *, rolls_back: bool) -> Outcome:
         needs_rollback = rolls_back and not deployment.is_rollback  # a rollback is never rolled back
-        return Verdict(DeploymentStatus.FAILED, f"{name}: {reason}"[:REASON_CHARS_MAX], needs_rollback)
+        return Outcome(DeploymentStatus.FAILED, f"{name}: {reason}"[:REASON_CHARS_MAX], needs_rollback)
 
-    # Case 1: the service no longer has the revision that this deploy gave it. That matters only if it was rolled back
-    # from that revision. An automatic rollback marks the reverted revision as failed, and the stack must then follow.
+    # The service has another revision by now. That matters only if it has rolled itself back from the deployed one, as
+    # after the deployment's end or in a rollout that the deployment has inherited. The stack must then follow.
     if service.revision != deployed_hash:
         if rollout is None or not rollout.rollback or rollout.reverts != deployed_hash:
             return None
@@ -362,20 +346,18 @@ def _find_failure(state: ClusterState, deployment: Deployment, service: Service)
         reverted_revision = state.history.get(service.id, {}).get(rollout.number - 1)
         if reverted_revision and reverted_revision.value.outcome is RevisionOutcome.FAILED:
             return build_failure(reverted_revision.value.reason, rolls_back=True)
-        return Verdict(DeploymentStatus.CANCELLED, f"{name} was rolled back by hand")
+        return Outcome(DeploymentStatus.CANCELLED, f"{name} was rolled back by hand")
 
-    # Case 2: the service's rollout has failed and is paused. The stack is rolled back if the service's policy asks for
-    # that, unless the rollout is inherited: an earlier deploy began it, so this deploy is not to blame.
-    if rollout and rollout.is_paused_by_failure:
-        wants_rollback = service.spec.rollout.update.failure_action is FailureAction.ROLLBACK
-        is_begun_by_this_deploy = name not in deployment.inherited
-        return build_failure(rollout.reason, rolls_back=wants_rollback and is_begun_by_this_deploy)
-
-    # Case 3: the service is an init service or a job, and its run has failed before the deployment became healthy.
-    if deployment.status is DeploymentStatus.HEALTHY:
+    failure = find_recorded_failure(state, service)
+    if failure is None:
         return None
-    run_failure = _describe_failed_run(state, service)
-    if not run_failure:
+    # The service's policy decides, unless an earlier deploy began its rollout, so that this one is not to blame.
+    if failure.cause is Cause.ROLLOUT:
+        wants_rollback = service.spec.rollout.update.failure_action is FailureAction.ROLLBACK
+        return build_failure(failure.reason, rolls_back=wants_rollback and name not in deployment.inherited)
+
+    # The service is an init service or a job. Its later runs say nothing about a deployment that was healthy.
+    if deployment.status is DeploymentStatus.HEALTHY:
         return None
     # The failed run rolls the stack back only if another service requires it.
     is_required = False
@@ -387,15 +369,4 @@ def _find_failure(state: ClusterState, deployment: Deployment, service: Service)
             # its own failure policy then decides.
             return None
         is_required = True
-    return build_failure(run_failure, rolls_back=is_required)
-
-
-def _describe_failed_run(state: ClusterState, service: Service) -> str:
-    """Return why a job's run or a service's task has ended in failure; empty if it has not."""
-    if service.spec.job is not None:
-        run = job_run_awaited_by_deploy(state, service)
-        return f"run {run.number} has failed: {run.reason}" if run and run.state is RunState.FAILED else ""
-    for exit_code in _list_exit_codes(state, service):
-        if exit_code:
-            return f"it exited with status {exit_code}"
-    return ""
+    return build_failure(failure.reason, rolls_back=is_required)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.frozen import decode
 from swarmlet.model.ids import NodeId, ServiceId, TaskId, stack_of
-from swarmlet.model.objects import SERVICES, TASKS, DesiredTaskState, NodeStatus, Service, Task
+from swarmlet.model.objects import TASKS, DesiredTaskState, NodeStatus, Task
 from swarmlet.model.observed import Health, Liveness, ObservedNode, ObservedState, Phase, ServiceProblem, TaskStatus
 from swarmlet.model.revisions import ROLLOUTS, Rollout
 from swarmlet.model.service.job import RunState, TaskOutcome
@@ -23,6 +23,7 @@ from swarmlet.model.spec import ServiceMode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Put, Transaction
 from swarmlet.model.volume_claims import unassigned_host_paths
+from swarmlet.workloads.controllers.convergence import awaits_stack_rollback
 from swarmlet.workloads.controllers.dependencies import init_services, job_run_awaited_by_deploy
 from swarmlet.workloads.controllers.isolation import run_with_fault_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput, ReconcileResult
@@ -185,19 +186,20 @@ def _rollback_problems(
 
     problems = {}
     for service in watched:
-        # A reconcile pass changes a service's revision only to roll it back.
         stored = dry_run.after.services.get(service)
-        written_service = written_values.get(SERVICES + service)
-        if stored is None or written_service is None:
+        written_rollout = written_values.get(ROLLOUTS + service)
+        if stored is None or written_rollout is None:
             continue
-        if decode(Service, written_service).revision == stored.value.revision:
+        # A failed rollout pauses if its deployment will roll back. Otherwise the pass itself changes the revision.
+        rollout = decode(Rollout, written_rollout)
+        if rollout.revision == stored.value.revision and not awaits_stack_rollback(
+            dry_run.after, stored.value, rollout
+        ):
             continue
 
-        # The same pass stores the reason for the rollback in the rollout. Append it to the service's last problem.
-        written_rollout = written_values.get(ROLLOUTS + service)
-        reason = "" if written_rollout is None else decode(Rollout, written_rollout).reason
+        # Append the reason to the service's last problem.
         problem = dry_run.problems.get(service) or ServiceProblem(service=service, message="")
-        message = f"{problem.message}; then it would be rolled back: {reason}"
+        message = f"{problem.message}; then it would be rolled back: {rollout.reason}"
         message = message.removeprefix("; ").removesuffix(": ")  # either part may be empty
         problems[service] = problem.model_copy(update={"message": message})
     return problems

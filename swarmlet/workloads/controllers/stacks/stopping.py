@@ -138,10 +138,17 @@ def restart_rollout_deadlines(state: ClusterState, service: ServiceId, now: floa
     rollout = state.rollouts.get(service)
     if rollout is None:
         return
-    if rollout.value.state is RolloutState.RUNNING:
-        yield rollout.build_update(failures_count_from=now)
-    elif rollout.value.state is RolloutState.PAUSED and rollout.value.rollback:
+    if rollout.value.state is RolloutState.PAUSED and rollout.value.rollback:
         yield resume_rollout(state, service, now)
+    else:
+        yield from restart_timers(state, service, now)
+
+
+def restart_timers(state: ClusterState, service: ServiceId, now: float) -> Iterator[Transaction]:
+    """Yield the transaction that records a request, from which the judge then counts the service's time."""
+    rollout = state.rollouts.get(service)
+    if rollout is not None and rollout.value.state is not RolloutState.PAUSED:
+        yield rollout.build_update(failures_count_from=now)
 
 
 def _rerun_exited_tasks(

@@ -145,6 +145,7 @@ def test_first_deploy_reports_why_its_init_service_failed() -> None:
 def test_failed_init_service_rolls_back_the_dependent_revision() -> None:
     cluster = an_updated_cluster()
     cluster.deploy(a_migrated_stack("2"))
+    cluster.forget_earlier_deployments()
     end_migration(cluster, exit_code=3)
     cluster.settle()
 
@@ -177,6 +178,7 @@ def test_init_service_with_unknown_exit_status_has_limited_retries() -> None:
 def test_redeploy_reruns_a_failed_init_service() -> None:
     cluster = an_updated_cluster()
     cluster.deploy(a_migrated_stack("2"))
+    cluster.forget_earlier_deployments()
     end_migration(cluster, exit_code=3)
     cluster.settle()
     failed = migration(cluster)

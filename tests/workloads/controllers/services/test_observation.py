@@ -110,7 +110,7 @@ def test_later_crash_loop_makes_a_revision_no_rollback_target() -> None:
     cluster.deploy(a_release("3"))
     cluster.reconcile()
     report_ready(cluster, "3", in_observation=True, early_crashes=1, restarts=1)
-    assert rollout_of(cluster).reason.startswith("back to revision 1")
+    assert rollout_of(cluster).rollback and rollout_of(cluster).revision == cluster.state.history[APP][1].value.revision
 
 
 def test_revision_is_healthy_again_when_its_crash_loop_ends() -> None:

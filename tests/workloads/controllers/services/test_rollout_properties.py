@@ -421,7 +421,7 @@ def live(steps: list[Step], *, is_replaced: bool) -> FakeCluster:
             moved = False
             for _ in range(500):
                 found = cluster.decide().transactions
-                if not found:
+                if not found and not cluster.undo_failed_deployments():
                     break
                 moved = True
                 for transaction in found[:1] if is_replaced else found:

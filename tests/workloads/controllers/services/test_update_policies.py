@@ -602,6 +602,7 @@ def test_rolled_back_pod_member_keeps_the_pod_replica_count(automatic: bool) -> 
     if automatic:
         cluster.bad_images.add("web:2")
     cluster.deploy(a_pod("2", 3))
+    cluster.forget_earlier_deployments()
     cluster.settle()
     if automatic:
         cluster.now += 30

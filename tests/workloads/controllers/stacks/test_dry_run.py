@@ -121,7 +121,7 @@ def test_dry_run_predicts_the_rollback_of_an_unschedulable_update() -> None:
 
     problem = played.problems[APP]
     assert not played.settled and not played.surviving_tasks and not played.stopped
-    assert "no capacity" in problem.message and "then it would be rolled back: back to revision 1" in problem.message
+    assert "no capacity" in problem.message and "then it would be rolled back: no progress" in problem.message
     assert problem.per_node.keys() == {"n1", "n2"}
     assert played.after.services[APP].value.spec.template.image == "web:2", "told is the deploy, not what undoes it"
 

@@ -6,7 +6,7 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmlet.api.common_endpoints import LIST_STACKS
-from swarmlet.api.schema.services import ServiceState, ServiceView
+from swarmlet.api.schema.services import Convergence, ServiceState, ServiceView
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
@@ -40,8 +40,6 @@ class Part(NamedTuple):
     status: str
     next_step: str = ""
     amount: str = ""
-    quiet_s: float = 0.0
-    """For how long it may show no change although all is well."""
     milestone: Hashable = None
     """A value that it has not had before is progress. Its status is not, since a cause can count failures."""
     is_limited: bool = False
@@ -96,6 +94,7 @@ def judge_parts(
     backups_by_volume = {view.volume: view for view in backups}
     parts = []
     services_without_data = set[str]()
+    services_awaiting_data = set[str]()
     for volume in volumes:
         if volume.stack in clones or _is_temporary(volume.stack):
             continue
@@ -103,6 +102,8 @@ def judge_parts(
         parts.append(part)
         if part.stage is Stage.FAILED:
             services_without_data.update(volume.used_by)
+        elif part.stage is Stage.WAITING:
+            services_awaiting_data.update(volume.used_by)
 
     for stack in stacks:
         if stack.name in clones or _is_temporary(stack.name):
@@ -111,14 +112,14 @@ def judge_parts(
             if service.id in services_without_data and not service.is_stopped:
                 parts.append(Part(service.id, stack.name, Stage.FAILED, "cannot start without its data"))
             else:
-                parts.append(_judge_service(service))
+                parts.append(_describe_service(service, awaits_data=service.id in services_awaiting_data))
     return parts
 
 
 def has_ended(parts: Sequence[Part], stalled_s: float) -> bool:
     """Return whether further waiting is useless, given for how long nothing has changed."""
     open_parts = [part for part in parts if part.is_open]
-    return all(part.stage is Stage.WAITING and stalled_s >= STALL_TIMEOUT_S + part.quiet_s for part in open_parts)
+    return all(part.stage is Stage.WAITING and stalled_s >= STALL_TIMEOUT_S for part in open_parts)
 
 
 def describe_stacks(stacks: Sequence[StackView], parts: Sequence[Part]) -> list[str]:
@@ -174,7 +175,7 @@ def _judge_volume(volume: VolumeView, backups: VolumeBackupsView | None) -> Part
     return build(Stage.DONE, "has no backup, and no service uses it", remedy, is_limited=True)
 
 
-def _judge_service(service: ServiceView) -> Part:
+def _describe_service(service: ServiceView, *, awaits_data: bool) -> Part:
     build = partial(Part, service.id, service.stack)
     if service.is_stopped:
         return build(Stage.DONE, "is stopped")
@@ -197,7 +198,8 @@ def _judge_service(service: ServiceView) -> Part:
     if cause:
         status += f": {cause}"
     next_step = add_machine if unplaceable_count else f"See 'swarmlet diagnose {service.id}'."
-    if service.quiet_s is None and service.state is not ServiceState.FAILING and not cause:
-        return build(Stage.WORKING, status)
-    milestone = service.ready, frozenset(service.steps)
-    return build(Stage.WAITING, status, next_step, quiet_s=service.quiet_s or 0.0, milestone=milestone)
+    is_paused = service.rollout is not None and service.rollout.awaits_resume
+    if service.convergence.verdict is not Convergence.FAILED and not is_paused and not awaits_data:
+        return build(Stage.WORKING, status, next_step)
+    # It may only lack something that is still being restored, such as an image or another stack's database.
+    return build(Stage.WAITING, status, next_step, milestone=service.ready)

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from swarmlet.api.schema.services import ServiceState, ServiceView, UnplaceableTasksView
+from swarmlet.api.schema.services import Convergence, ConvergenceView, ServiceState, ServiceView, UnplaceableTasksView
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.waiting import STALL_TIMEOUT_S
 from swarmlet.features.backups.schema import VolumeBackupsView
@@ -18,7 +18,8 @@ from swarmlet.features.machines.commands.provisioning.restored_stacks import (
 from swarmlet.features.volumes.schema import VolumeOperationView, VolumeView
 
 NO_NODE_FITS = [UnplaceableTasksView(count=2, reason="constraint")]
-DOWN: dict[str, Any] = {"state": ServiceState.FAILING, "ready": 0}
+FAILING: dict[str, Any] = {"state": ServiceState.FAILING, "convergence": ConvergenceView(verdict=Convergence.FAILED)}
+DOWN: dict[str, Any] = {**FAILING, "ready": 0}
 
 
 def a_stack(parent: str = "", **fields: Any) -> StackView:
@@ -56,7 +57,7 @@ def test_a_stack_that_needs_nothing_more_ends_the_wait(stack: StackView, report:
     [
         (a_stack(verdict="exits with status 1", **DOWN), "exits with status 1. See 'swarmlet diagnose shop.web'"),
         (a_stack(unplaceable=NO_NODE_FITS, **DOWN), "swarmlet machine add"),
-        (a_stack(state=ServiceState.FAILING, status="crash loop", crash_looping=1), "is crash loop"),
+        (a_stack(status="crash loop", crash_looping=1, **FAILING), "is crash loop"),
     ],
 )
 def test_a_service_that_does_not_serve_fails_once_nothing_changes(stack: StackView, text: str) -> None:
@@ -64,6 +65,12 @@ def test_a_service_that_does_not_serve_fails_once_nothing_changes(stack: StackVi
 
     assert not has_ended([part], STALL_TIMEOUT_S - 1) and has_ended([part], STALL_TIMEOUT_S)
     assert part.stage is not Stage.DONE and text in part.describe()
+
+
+def test_a_slow_start_is_awaited_for_as_long_as_the_judge_waits() -> None:
+    parts = judge_parts([a_stack(state=ServiceState.PROGRESSING, ready=0)], [], [])
+
+    assert not has_ended(parts, 100 * STALL_TIMEOUT_S)
 
 
 def test_a_long_restore_of_a_volume_is_awaited_even_if_no_service_uses_it() -> None:
