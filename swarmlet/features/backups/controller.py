@@ -202,7 +202,9 @@ class BackupController:
 
     def _inputs(self) -> ReconcileInput:
         voters = frozenset(self._consensus.raft.membership.voters)
-        return ReconcileInput(self._state, self._membership.observed(), self._clocks.now(), voters=voters)
+        observed = self._membership.observed()
+        jumped_at = self._clocks.clock_jumped_at
+        return ReconcileInput(self._state, observed, self._clocks.now(), voters=voters, clock_jumped_at=jumped_at)
 
     def _decrypt_database(self, volume: Volume, record: VolumeBackups) -> Database:
         """Return the decrypted service, secrets and hooks that a node needs to dump or load a database volume.

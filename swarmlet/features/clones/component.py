@@ -57,8 +57,10 @@ class ClonesComponent(AgentComponent):
 
     async def _step(self, term: Term) -> StepResult:
         observed = self._agent.membership.observed()
+        voters = frozenset(self._agent.consensus.raft.membership.voters)
         jumped_at = term.clocks.clock_jumped_at
-        decisions = advance_clones(ReconcileInput(term.state, observed, term.now(), clock_jumped_at=jumped_at))
+        inputs = ReconcileInput(term.state, observed, term.now(), voters=voters, clock_jumped_at=jumped_at)
+        decisions = advance_clones(inputs)
         return StepResult(decisions.transactions, min(decisions.wake_at, default=inf), faults=decisions.faults)
 
 

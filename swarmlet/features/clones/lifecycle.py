@@ -1,9 +1,11 @@
 """The leader's decisions about clones of every purpose: when one is complete, when it goes, and its removal.
 
-Only the stack and the volumes that belong to the clone's name are ever removed.
+Only the stack and the volumes that belong to the clone's name are ever removed. Whether a service has come
+up is for the judge (`controllers.convergence`), which `find_unready_service` asks for sanitizers and test restores.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 from swarmlet.features.backup_records.records import tests_of
 from swarmlet.features.clones.limits import find_exceeded_limit
@@ -17,6 +19,7 @@ from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.clones import Clone, CloneStep, Sanitizer
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.images import IMAGE_TAGS, ImageTag, owning_stack
+from swarmlet.model.objects import Service
 from swarmlet.model.observed import LimitKind
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.revisions import REASON_CHARS_MAX
@@ -25,19 +28,29 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volumes import OperationStep
 from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.convergence import Failed, Ready, Verdict, judge
 from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_off_run
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import is_rolled_out, list_services
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.stacks.holds import HoldOwner, build_hold_release
 from swarmlet.workloads.controllers.volumes.data_nodes import node_name
 
 FAILED_KEPT_S = 900.0
 """Time to read the logs of a clone that has failed."""
-START_TIMEOUT_S = 600.0
 SANITIZER_TIMEOUT_S = 6 * 3600.0
-TEST_COPY_TIMEOUT_S = 24 * 3600.0
-"""How long the data of a backup test may take. Other clones expire, or have a user who waits for them."""
+TEST_TIMEOUT_S = 24 * 3600.0
+"""How long the clone of a backup test may take to get its data, and may then last.
+
+The judge awaits some starts without a limit. Other clones expire, or have a user who sees them wait.
+"""
+
+
+class UnreadyService(NamedTuple):
+    """A service of a clone that has not come up, with the judge's verdict."""
+
+    service: Service
+    verdict: Verdict
 
 
 def advance_clones(inputs: ReconcileInput) -> Decisions:
@@ -53,6 +66,18 @@ def advance_clones(inputs: ReconcileInput) -> Decisions:
             with decisions.isolate(f"clone {name}"):
                 decisions.transactions += _remove_unrecorded(inputs, name)
     return decisions
+
+
+def find_unready_service(inputs: ReconcileInput, services: Iterable[Service]) -> UnreadyService | None:
+    """Return a service that has failed to start, or else one that is still awaited. None means that all are up."""
+    awaited = None
+    for service in services:
+        verdict = judge(inputs, service)
+        if isinstance(verdict, Failed):
+            return UnreadyService(service, verdict)
+        if not isinstance(verdict, Ready):
+            awaited = UnreadyService(service, verdict)
+    return awaited
 
 
 def is_removed(state: ClusterState, name: StackName) -> bool:
@@ -91,6 +116,9 @@ def _advance(inputs: ReconcileInput, stored: Versioned[Clone]) -> Iterator[Trans
         # The node's report would not survive a restart of its agent.
         entry = build_activity(inputs.now, clone.name, limit, kind=ActivityKind.ROLLOUT, is_failure=True)
         yield merge_all([stored.build_update(exceeded_limit=limit), entry], f"clone {clone.name} has reached a limit")
+    elif clone.purpose is ClonePurpose.BACKUP_TEST and _is_overdue(inputs, clone):
+        outcome = "it was not restored" if clone.step is CloneStep.COPYING else "the start of its services did not end"
+        yield _build_failure(inputs, stored, f"{outcome} within {format_duration(TEST_TIMEOUT_S)}")
     elif clone.step is CloneStep.COPYING:
         yield from _await_data(inputs, stored)
     elif clone.step is CloneStep.SANITIZING and clone.sanitizer:
@@ -107,8 +135,11 @@ def _await_data(inputs: ReconcileInput, stored: Versioned[Clone]) -> Iterator[Tr
         yield _build_failure(inputs, stored, f"its data was not {'restored' if is_test else 'copied'}: {failed.error}")
     elif all(operation.is_finished for operation in operations):
         yield _build_step(inputs, stored, CloneStep.SANITIZING if clone.sanitizer else CloneStep.CREATED)
-    elif is_test and inputs.now - clone.step_since >= TEST_COPY_TIMEOUT_S:
-        yield _build_failure(inputs, stored, f"it was not restored within {format_duration(TEST_COPY_TIMEOUT_S)}")
+
+
+def _is_overdue(inputs: ReconcileInput, clone: Clone) -> bool:
+    counted_from = max(clone.step_since, inputs.clock_jumped_at)
+    return clone.step is not CloneStep.FAILED and inputs.now - counted_from >= TEST_TIMEOUT_S
 
 
 def _has_test_ended(state: ClusterState, name: StackName) -> bool:
@@ -169,10 +200,10 @@ def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanit
         return
 
     # The sanitizer has not started yet. Services with a `hold` start after it, and all others must be healthy first.
-    prerequisites = (other for other in list_services(state, clone.name) if not other.hold)
-    if waiting := [other.spec.name for other in prerequisites if not is_rolled_out(state, other)]:
-        if inputs.now - clone.step_since > START_TIMEOUT_S:
-            error = f"{waiting[0]} was not healthy within {format_duration(START_TIMEOUT_S)}"
+    prerequisites = [other for other in list_services(state, clone.name) if not other.hold]
+    if unready := find_unready_service(inputs, prerequisites):
+        if isinstance(unready.verdict, Failed):
+            error = f"{unready.service.spec.name} did not start ({unready.verdict.reason})"
             yield _build_failure(inputs, stored, error, command=f"swarmlet diagnose {clone.name}")
         return
     try:

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.features.backup_records import records
-from swarmlet.features.clones.lifecycle import TEST_COPY_TIMEOUT_S
+from swarmlet.features.clones.lifecycle import TEST_TIMEOUT_S
 from swarmlet.features.volumes.core.confinement import identify_copy
 from swarmlet.model.backups import RestoreTestMode, RestoreTestStep
 from swarmlet.model.clone_purposes import ClonePurpose
@@ -72,7 +72,7 @@ def test_failed_restore_fails_the_test(mode: RestoreTestMode) -> None:
 def test_restore_that_never_ends_fails_the_test() -> None:
     cluster = a_running_test()
 
-    cluster.now += TEST_COPY_TIMEOUT_S
+    cluster.now += TEST_TIMEOUT_S
     lead(cluster)
 
     result = get_result(cluster)

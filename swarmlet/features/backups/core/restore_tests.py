@@ -11,7 +11,7 @@ from swarmlet.errors import escape_unprintable
 from swarmlet.features.backup_records.records import build_state_outdated, find_set, records_of, tests_of
 from swarmlet.features.backup_records.schedules import policy_of_set
 from swarmlet.features.backups.core.methods import policy_of
-from swarmlet.features.clones.lifecycle import is_removed
+from swarmlet.features.clones.lifecycle import find_unready_service, is_removed
 from swarmlet.features.clones.limits import find_exceeded_limit
 from swarmlet.features.volumes.core.confinement import find_reported_limits
 from swarmlet.model.backups import (
@@ -31,22 +31,20 @@ from swarmlet.model.clone_purposes import (
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.databases import identify_image
 from swarmlet.model.ids import ServiceId, StackName, VolumeId
-from swarmlet.model.observed import LimitKind, Phase, TaskStatus
+from swarmlet.model.observed import LimitKind
+from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.model.volume_claims import find_initializing_volumes, list_written_volumes
 from swarmlet.model.volumes import Volume
+from swarmlet.workloads.controllers.convergence import Failed
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.controllers.stacks.deployments import list_skippable_services, require_activated
 
 TESTS_MAX = 2
 """The number of slots for concurrent tests. Each stack runs at most one test at a time."""
 SLOT_TIMEOUT_S = 300.0
 """A test that stays in one step for longer gives up its slot, so that it does not block the tests of other stacks."""
-START_TIMEOUT_S = 600.0
-"""Added to the start period of a service's health check."""
-PULL_TIMEOUT_S = 3600.0
 
 
 def build_test_start(
@@ -141,7 +139,7 @@ def advance_test(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> I
     elif clone.step is CloneStep.FAILED:
         yield build_test_result(inputs, stored, clone.error)
     elif clone.step is CloneStep.CREATED:
-        yield from _advance_starting_step(inputs, stored)
+        yield from _conclude(inputs, stored)
 
 
 def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun], error: str) -> Transaction:
@@ -209,50 +207,25 @@ def _build_repetition(inputs: ReconcileInput, stored: Versioned[RestoreTestRun])
     return merge_all([end, build_write(repetition, None)], f"repeat the test restore {test.name} in {name}")
 
 
-def _advance_starting_step(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
-    """Pass a test once the tested services are healthy on the restored data, or fail it if one cannot start."""
+def _conclude(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
+    """Yield the result of a test whose data is restored, once the judge has one for its services.
+
+    A test without services checks only the files, and so passes at once.
+    """
     state = inputs.state
     test = stored.value
-    statuses = {}
-    unhealthy = []
-    for service in services_of_stack(state, test.name):
-        statuses[service] = _find_status(inputs, service)
-        if not (_is_healthy(statuses[service]) or state.services[service].value.is_skipped):
-            unhealthy.append(service)
+    if not all(service in state.services for service in test.services):
+        yield build_test_result(inputs, stored, "its copy of the stack was removed")
+        return
 
-    # A tested service is pending while it is unhealthy, or while one of its volumes is still being initialized.
-    initializing_volumes = find_initializing_volumes(state)
-    pending_services = []
-    for service in test.services:
-        if service in unhealthy or _mounts_any(state, service, initializing_volumes):
-            pending_services.append(service)
-    if not pending_services:
-        yield build_test_result(inputs, stored, error="")  # the test has passed
-
-    # The copy also runs services that are not tested, which the tested ones may need.
-    are_other_services_starting = any(service not in pending_services for service in unhealthy)
-    for service in pending_services:
-        if _has_failed(
-            inputs, test, service, statuses[service], are_other_services_starting=are_other_services_starting
-        ):
-            yield build_test_result(inputs, stored, _describe_failure(inputs, service, statuses[service]))
-            return
-
-
-def _find_status(inputs: ReconcileInput, service: ServiceId) -> TaskStatus | None:
-    """Return the status of a service's newest task."""
-    tasks = [stored.value for stored in inputs.state.tasks_of(service)]
-    newest = max(tasks, key=lambda task: task.created_at, default=None)
-    return inputs.observed.status_of(newest) if newest else None
-
-
-def _is_healthy(status: TaskStatus | None) -> bool:
-    """Return whether a task has completed successfully, or is ready and has stayed up for its observation period."""
-    if status is None:
-        return False
-    if status.phase is Phase.EXITED:
-        return status.exit_code == 0
-    return status.ready and not (status.in_observation or status.crash_looping)
+    unready = find_unready_service(inputs, [state.services[service].value for service in test.services])
+    if unready is None:
+        # The first start on a volume is over only when the volume's node says so.
+        initializing_volumes = find_initializing_volumes(state)
+        if not any(_mounts_any(state, service, initializing_volumes) for service in test.services):
+            yield build_test_result(inputs, stored, error="")
+    elif isinstance(unready.verdict, Failed):
+        yield build_test_result(inputs, stored, _describe_failure(unready.service.spec, unready.verdict))
 
 
 def _mounts_any(state: ClusterState, service: ServiceId, volumes: set[VolumeId]) -> bool:
@@ -264,38 +237,10 @@ def _mounts_any(state: ClusterState, service: ServiceId, volumes: set[VolumeId])
     return False
 
 
-def _has_failed(
-    inputs: ReconcileInput,
-    test: RestoreTestRun,
-    service: ServiceId,
-    status: TaskStatus | None,
-    *,
-    are_other_services_starting: bool,
-) -> bool:
-    """Return whether a tested service has definitely failed to start: it exited, keeps crashing, or timed out."""
-    template = inputs.state.services[service].value.spec.template
-    # An application may crash until the services that it needs are up. A well-known database needs no other service.
-    is_known_database = identify_image(template.image) is not None
-    may_recover = are_other_services_starting and not is_known_database
-    has_exited = status is not None and status.phase is Phase.EXITED and status.exit_code != 0
-    if has_exited or (status is not None and status.crash_looping and not may_recover):
-        return True
-
-    if status is not None and status.phase is Phase.PULLING:
-        limit_s = PULL_TIMEOUT_S
-    else:
-        start_period_s = template.health_check.start_period_s if template.health_check else 0
-        pull_s = status.pull_s if status else 0
-        limit_s = START_TIMEOUT_S + start_period_s + pull_s
-    return inputs.now - inputs.state.clones[test.name].value.step_since >= limit_s
-
-
-def _describe_failure(inputs: ReconcileInput, service: ServiceId, status: TaskStatus | None) -> str:
+def _describe_failure(spec: ServiceSpec, failure: Failed) -> str:
     """Return the error message of a test whose service did not start."""
-    cause = (status.failure_summary or status.message) if status else "it has no task"
-    _stack, _, service_name = service.partition(".")
-    summary = f"{service_name} did not start on the restored data ({cause or 'it is still starting'})"
-    is_known_database = bool(identify_image(inputs.state.services[service].value.spec.template.image))
+    summary = f"{spec.name} did not start on the restored data ({failure.reason})"
+    is_known_database = identify_image(spec.template.image) is not None
     if is_known_database:
         return summary
     return f"{summary}: if it needs the internet or its host's files, write 'test: files' in the backup policy"
