@@ -21,7 +21,7 @@ from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Background, DeploymentMoved
 from swarmlet.features.deployments.core.log import LineKind, LogEvent
-from swarmlet.features.deployments.core.observation import Narrator
+from swarmlet.features.deployments.core.narration import Narrator
 from swarmlet.features.deployments.core.outcome import list_awaited_services
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.endpoints import BUILD_SILENCE_S_MAX

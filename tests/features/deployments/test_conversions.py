@@ -5,9 +5,9 @@ from dataclasses import dataclass
 import pytest
 
 from swarmlet.features.backups.core.access import find_assigned_conversion
-from swarmlet.features.deployments.core.progress import STOP_WAIT_S
 from swarmlet.features.deployments.plan.conversions import Server, describe_server, judge_versions
 from swarmlet.features.deployments.plan.core import ConversionPlan
+from swarmlet.features.deployments.undo.quiescence import STOP_WAIT_S
 from swarmlet.features.deployments.undo.rollback_requests import build_service_rollback
 from swarmlet.model.databases import DatabaseConversion, DatabaseLayout
 from swarmlet.model.deployments import DeploymentStatus

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.features.clones.lifecycle import advance_clones
-from swarmlet.features.deployments.core.progress import STOP_WAIT_S
+from swarmlet.features.deployments.undo.quiescence import STOP_WAIT_S
 from swarmlet.features.deployments.undo.rollback import build_rollback, plan_rollback
 from swarmlet.model.clones import CloneStep, Sanitizer
 from swarmlet.model.deployments import DeploymentStatus

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.features.deployments.core.progress import SNAPSHOT_WAIT_S
+from swarmlet.features.deployments.stages.start import SNAPSHOT_WAIT_S
 from swarmlet.features.deployments.undo.rollback_requests import (
     build_service_rollback,
     choose_service_target,

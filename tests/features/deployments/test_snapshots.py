@@ -4,9 +4,10 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from swarmlet.features.deployments.core.progress import STOP_ORDER_WAIT_S, STOPPED_CAPTURE_S_MAX, advance_deployments
+from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.plan import gate
 from swarmlet.features.deployments.plan.risks import SNAPSHOT_S_MAX, judge_snapshot
+from swarmlet.features.deployments.stages.snapshot import STOP_ORDER_WAIT_S, STOPPED_CAPTURE_S_MAX
 from swarmlet.features.deployments.undo.restores import plan_restore
 from swarmlet.features.volumes.core.progress import Decisions, advance_operations
 from swarmlet.model.access import Principal

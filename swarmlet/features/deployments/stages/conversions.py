@@ -1,14 +1,55 @@
-"""The volume operations that convert a deployment's databases to another major version. `progress` advances them."""
+"""The conversion of a deployment's databases to another major version. All volumes change together, or none."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from msgspec.structs import replace
+
+from swarmlet.features.deployments.stages.start import SNAPSHOT_WAIT_S, build_start
+from swarmlet.features.volumes.core.progress import advance_jointly
 from swarmlet.features.volumes.core.requests import build_database_conversion
-from swarmlet.model.deployments import Deployment, SnapshotRef
+from swarmlet.model.deployments import (
+    Deployment,
+    DeploymentStatus,
+    SnapshotRef,
+)
+from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.snapshot_names import name_replaced_data
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import find_converted_volume
-from swarmlet.model.volumes import VolumeOperation
+from swarmlet.model.volumes import OperationStep, VolumeOperation
+from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.stacks.lifecycle import build_status
+
+
+def advance_conversion(
+    inputs: ReconcileInput, stored: Versioned[Deployment], operations: Sequence[VolumeOperation]
+) -> Transaction | None:
+    """Advance all conversions of a deployment together, or return None to wait. The last step starts its services."""
+    deployment = stored.value
+    if not operations:
+        try:
+            return build_conversion_start(inputs, stored)
+        except AdmissionError as error:
+            # A volume is busy, or its node is away. Both usually pass.
+            waits_since = max(deployment.timeline[-1].at, inputs.clock_jumped_at)
+            return fail_conversion(inputs, stored, str(error)) if inputs.now - waits_since > SNAPSHOT_WAIT_S else None
+
+    step = advance_jointly(inputs, operations)
+    if step is None or operations[0].step is not OperationStep.FINALIZING:
+        return step
+    snapshots = deployment.snapshots | list_old_copies(operations)
+    converted = replace(stored, value=deployment.model_copy(update={"snapshots": snapshots}))
+    return build_start(inputs, converted).merge(step)
+
+
+def fail_conversion(inputs: ReconcileInput, stored: Versioned[Deployment], error: str) -> Transaction:
+    """Mark a deployment for rollback. The next pass cancels its other operations."""
+    reason = f"the conversion has failed, so the data is unchanged: {error}"[:REASON_CHARS_MAX]
+    failed = stored.value.with_status(
+        DeploymentStatus.ROLLING_BACK, inputs.now, reason=reason, snapshots={}, operations=()
+    )
+    return build_status(stored, failed)
 
 
 def build_conversion_start(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction:

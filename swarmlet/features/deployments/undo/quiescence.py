@@ -38,6 +38,9 @@ from swarmlet.workloads.controllers.volumes.data_nodes import is_available, live
 WATCH_LEVEL = 2
 """The feature level from which all nodes record traffic, and `Deployment.watch` is stored."""
 
+STOP_WAIT_S = 600.0
+"""How long a deployment waits for tasks to stop."""
+
 
 def select_early_stops(inputs: ReconcileInput, deployment: Deployment) -> list[Service]:
     """Return the services whose old tasks stop before the snapshot, or none if that leaves another client running."""
