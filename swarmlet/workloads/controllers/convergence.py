@@ -361,7 +361,6 @@ class _Trial:
     def decide(self) -> Verdict:
         """Return the verdict. The first question that has an answer decides."""
         service = self._service
-        census = self._census
         if service.is_stopped:
             return Waiting("it is stopped", kind=Wait.START)
         if service.hold:
@@ -373,7 +372,7 @@ class _Trial:
             return Ready()
 
         reason = self._describe_shortfall()
-        if census.rollout is not None and awaits_resume(service, census.rollout):
+        if self._needs_person():
             return Waiting(reason, kind=Wait.PERSON)
         evidence = min(self._collect_evidence(), key=lambda finding: finding.counts_at, default=None)
         if evidence is not None and self._inputs.now >= evidence.counts_at:
@@ -398,6 +397,13 @@ class _Trial:
         # An init service counts as ready while it runs, but it must also succeed.
         must_exit = is_init_service(self._service.spec) and census.desired > 0
         return not must_exit or all(task.final_exit_code == 0 for task in census.current)
+
+    def _needs_person(self) -> bool:
+        rollout = self._census.rollout
+        if rollout is None or not awaits_resume(self._service, rollout):
+            return False
+        # A first rollout passes its canary steps unasked, since it has no old task to keep.
+        return rollout.state is RolloutState.PAUSED or rollout.number > 1
 
     def _is_only_observed(self) -> bool:
         census = self._census

@@ -16,7 +16,7 @@ from swarmlet.model.deployments import (
     RiskKind,
 )
 from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.observed import Liveness, Phase
+from swarmlet.model.observed import Health, Liveness, Phase
 from swarmlet.model.rehearsals import Finding, FindingKind, RollbackVerdict
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import TaskTemplate
@@ -26,7 +26,7 @@ from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 from swarmlet.workloads.controllers.stacks.lifecycle import ACTIVATED_KEPT_MAX, ATTEMPTS_KEPT_MAX
 from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, migrated, service
-from tests.workloads.controllers.controllers_builders import a_stack
+from tests.workloads.controllers.controllers_builders import APP, a_service, a_stack, a_template
 from tests.workloads.controllers.volume_builders import PATH, report
 
 RISK = Risk(kind=RiskKind.DETACHES_DATA, subject="web_data", text="app no longer mounts its data")
@@ -437,3 +437,42 @@ def test_user_s_failure_to_create_a_stack_is_no_standing_problem(cluster: Releas
     cluster.open(DeploymentStatus.FAILED)
 
     assert not list_problems(cluster)
+
+
+def test_failed_rollout_only_pauses_and_changes_no_task_until_its_deployment_rolls_back(running: Releases) -> None:
+    running.activate(service("app:2"))
+    running.reconcile()
+    old_task, new_task = running.tasks()
+    running.publish(new_task, Phase.RUNNING, Health.HEALTHY, early_crashes=1, restarts=1)
+
+    for _ in range(3):
+        running.reconcile()
+    assert running.state.rollouts[APP].value.is_paused_by_failure
+    assert running.running() == [old_task, new_task]
+
+    running.run()
+    assert (running.statuses(), running.running()) == (["healthy", "rolled back", "healthy"], [old_task])
+
+
+def test_deploy_between_a_failure_and_its_rollback_leaves_no_failed_release(running: Releases) -> None:
+    running.activate(service("app:bad"))
+    running.run_until(2, DeploymentStatus.ROLLING_BACK)
+
+    running.release(service("app:bad"), service("worker:1"))
+
+    assert running.statuses() == ["healthy", "failed", "rolled back", "healthy"]
+    assert {task.template.image for task in running.running()} == {"app:1"}
+
+
+def test_failed_service_goes_back_alone_if_the_rollback_of_its_stack_is_refused(cluster: Releases) -> None:
+    with_port = a_service("old", template=a_template(ports=[8080]))
+    cluster.release(service("app:1"), with_port)
+    cluster.activate(service("app:bad"))
+    cluster.run(5)
+    cluster.deploy(a_stack(with_port, name="other"))
+
+    cluster.run()
+
+    assert cluster.statuses() == ["healthy", "failed"]
+    assert "it cannot be rolled back to deployment 1" in cluster.history()[1].notes[0]
+    assert {task.template.image for task in cluster.running()} == {"app:1"}
