@@ -126,6 +126,16 @@ def test_an_unmarked_system_test_is_in_the_cluster_tier(tmp_path: Path) -> None:
     assert "= 1 passed in" in run_suite(tmp_path, {"system/test_data.py": PLAIN}, "--tier=cluster")
 
 
+def test_modules_that_share_a_cluster_run_on_one_worker(tmp_path: Path) -> None:
+    sharing = f"import pytest\npytestmark = pytest.mark.shared_cluster\n{PLAIN}"
+    sources = {"system/test_a.py": PLAIN, "system/test_b.py": sharing, "system/test_c.py": sharing}
+
+    output = run_suite(tmp_path, sources, "--numprocesses=2")
+
+    workers = {module: worker for worker, module in re.findall(r"\[(gw\d)\].* PASSED \S+test_(\w)\.py", output)}
+    assert workers["b"] == workers["c"] != workers["a"]
+
+
 def test_workers_report_the_cpu_time_of_modules(tmp_path: Path) -> None:
     busy = (
         "import time\ndef test_busy():\n    end = time.process_time() + 0.2\n    while time.process_time() < end: pass"

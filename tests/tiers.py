@@ -144,6 +144,11 @@ def list_tiers(item: pytest.Item) -> set[str]:
     return tiers
 
 
+def shares_cluster(item: pytest.Item) -> bool:
+    """Return whether the test's module borrows the cluster of `tests/system/conftest.py`."""
+    return item.get_closest_marker("shared_cluster") is not None
+
+
 def areas_of(path: Path) -> set[str]:
     """Return the names by which `--area` selects a test module."""
     parts = path.relative_to(TESTS).parts
@@ -205,13 +210,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = selected
     yield
     for item in items:
-        # A module stays on one worker, in order. Engines on the machine's own network would share bridges and subnets.
-        module = ".".join(item.path.relative_to(TESTS).with_suffix("").parts)
-        unit = "engine" if _uses_engine(item) else item.stash.get(WORK_UNIT, module)
-        item.add_marker(pytest.mark.xdist_group(unit))
+        item.add_marker(pytest.mark.xdist_group(_name_work_unit(item)))
     # Long work units start first, so that no worker is left with one at the end. Assigned ones are already in order.
     if hasattr(config, "workerinput") and not any(WORK_UNIT in item.stash for item in items):
-        items.sort(key=lambda item: (not _uses_engine(item), not areas_of(item.path) & AGENT_DIRECTORIES))
+        items.sort(key=lambda item: (not _uses_engine(item), not shares_cluster(item), not _starts_agents(item)))
 
 
 def pytest_collection_finish() -> None:
@@ -295,6 +297,21 @@ def _is_selected(item: pytest.Item, config: pytest.Config) -> bool:
 
 def _is_in_area(path: Path, config: pytest.Config) -> bool:
     return not config.option.area or not areas_of(path).isdisjoint(config.option.area)
+
+
+def _name_work_unit(item: pytest.Item) -> str:
+    """Return a name that the test shares with the tests that run on the same worker, in order."""
+    if _uses_engine(item):
+        return "engine"  # engines on the machine's own network would share bridges and subnets
+    if WORK_UNIT in item.stash:
+        return item.stash[WORK_UNIT]
+    if shares_cluster(item):
+        return "shared-cluster"  # so that only one worker has to start that cluster
+    return ".".join(item.path.relative_to(TESTS).with_suffix("").parts)
+
+
+def _starts_agents(item: pytest.Item) -> bool:
+    return not areas_of(item.path).isdisjoint(AGENT_DIRECTORIES)
 
 
 def _read_cpu_s() -> float:

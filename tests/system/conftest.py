@@ -1,6 +1,6 @@
 """Three hosts with real Podman for each module that asks for them, watched for event-loop stalls.
 
-Modules marked `shared_cluster` reuse one cluster per worker. They may leave stacks and volumes, which are removed, and
+Consecutive modules marked `shared_cluster` reuse one cluster. They may leave stacks and volumes, which are removed, and
 may kill or restart agents, after which the cluster is replaced. They must change nothing else: no node labels,
 policies, images or firewall rules.
 
@@ -16,11 +16,19 @@ import pytest
 from lab.cluster import Cluster, cluster
 from lab.hosts import why_no_namespaces
 from lab.kubernetes import Kubernetes, kubernetes_lab, why_unavailable
+from tests.tiers import shares_cluster
+
+NEXT_TEST_SHARES = pytest.StashKey[bool]()
 
 
 def pytest_runtest_setup() -> None:
     if reason := why_no_namespaces():
         pytest.skip(reason)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    item.config.stash[NEXT_TEST_SHARES] = nextitem is not None and shares_cluster(nextitem)
 
 
 class SharedCluster:
@@ -45,7 +53,11 @@ class SharedCluster:
             lab.remove_stacks()
             self._cluster = lab
         else:
-            self._cleanup.close()
+            self.close()
+
+    def close(self) -> None:
+        self._cluster = None
+        self._cleanup.close()
 
 
 @pytest.fixture(scope="session")
@@ -67,6 +79,9 @@ def three_hosts(
     if request.node.get_closest_marker("shared_cluster"):
         with shared_cluster.borrow() as created:
             yield created
+        # Three idle agents take a twelfth of a core from the rest of the run.
+        if not request.config.stash.get(NEXT_TEST_SHARES, False):
+            shared_cluster.close()
         return
     can_lose_power = request.node.get_closest_marker("can_lose_power") is not None
     with cluster(3, "podman", images=images, can_lose_power=can_lose_power) as created:
