@@ -93,7 +93,7 @@ def _list_suites() -> list[Suite]:
         Suite("full", ("full",), is_alone=False),
         Suite("load", ("full",), is_alone=True),
         Suite(
-            OTHER_RELEASE,
+            "debian",  # the name must be the same inside the other release
             ("fast", "cluster", "full"),
             paths=RELEASE_PATHS,
             excluded_paths=(ENGINE_CONTRACT,),
