@@ -490,13 +490,15 @@ class _Trial:
                 yield _Evidence(until, Cause.TASK if is_failing(status) else Cause.DEADLINE)
 
     def _is_crash_excused(self, status: TaskStatus) -> bool:
-        """Return whether a task's crashes are explained by its dependencies, or by the absence of its node."""
+        """Return whether a task's crashes are explained by its dependencies or its node, or predate a request."""
         if status.phase is Phase.EXITED or status.is_misconfigured or not status.restarts:
             return False
         if self._dependencies_ready_at == inf:
             return True
-        # It has not been tried since. A parked task will not be for minutes.
+        # It has not been tried since, or that attempt is still running. A parked task will not be tried for minutes.
         explained_until = max(self._dependencies_ready_at, self._nodes_changed_at)
+        if status.phase in (Phase.STARTING, Phase.RUNNING):
+            explained_until = max(explained_until, self._requested_at)
         return status.last_crash is not None and status.last_crash.at < explained_until and not status.parked
 
     def _examine_placement(self) -> Iterator[_Evidence]:

@@ -17,7 +17,7 @@ from swarmlet.features.deployments.core.outcome import judge_deployment
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Service
-from swarmlet.model.observed import ServiceProblem
+from swarmlet.model.observed import Phase, ServiceProblem
 from swarmlet.model.spec import HealthCheck, TcpProbe
 from swarmlet.workloads.controllers.convergence import Cause, Failed, Waiting, judge
 from tests.features.deployments.deployment_builders import STACK
@@ -140,6 +140,20 @@ def test_a_jump_of_the_clock_gives_a_service_its_time_again(name: str) -> None:
     scenario = play(STATES[name][0])
 
     assert isinstance(judge(replace(scenario.inputs, clock_jumped_at=scenario.now), get_app(scenario)), Waiting)
+
+
+def test_crashes_from_before_a_request_do_not_fail_the_attempt_that_is_running() -> None:
+    scenario = play(f"{RUNNING} | tasks app:1 crash | wait 5m")
+    (task,) = scenario.running()
+    crashed = scenario.status(task)
+    assert crashed is not None
+    scenario.now += 1
+    scenario.perform("scale app 2")
+
+    scenario.publish(task, Phase.RUNNING, restarts=crashed.restarts, crash_looping=True, last_crash=crashed.last_crash)
+    scenario.now += 60
+
+    assert ask_judge(scenario) == "waiting"
 
 
 def test_missing_reports_fail_no_service_that_has_been_running() -> None:
