@@ -321,6 +321,17 @@ def test_a_pass_during_an_edit_is_not_a_pass_of_the_present_code(tmp_path: Path)
 
 
 @pytest.mark.full
+def test_nothing_runs_if_a_module_cannot_be_imported(tmp_path: Path) -> None:
+    checkout = Checkout(tmp_path, good="def test_good(): ...", broken="import no_such_module")
+
+    status, tests, output = checkout.run("full_tier")
+
+    assert (status, tests) == (1, [])
+    assert "no_such_module" in output
+    assert "test_good" not in output
+
+
+@pytest.mark.full
 def test_a_slice_fails_with_its_tests_and_names_the_units_that_do_not_fit(tmp_path: Path) -> None:
     checkout = Checkout(tmp_path, bug="def test_bug(): assert False", long="def test_long(): ...")
     (checkout.root / TABLE).write_text("# Header\nfull\ttests/test_long.py\t400\tmeasured\n")

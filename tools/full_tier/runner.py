@@ -6,6 +6,7 @@ which pytest could not reach from another release's root directory.
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -43,7 +44,8 @@ def list_units() -> list[Unit]:
         command = [sys.executable, "-m", "pytest", *PLUGIN, *options]
         process = subprocess.run(command, env=_build_environment(), capture_output=True, text=True, check=False)
         if process.returncode not in (0, NO_TESTS):
-            raise CollectionFailed(process.stdout[-8000:] + process.stderr)
+            errors = re.sub(r"(?m)^\S+\.py: \d+\n", "", process.stdout)  # without the modules' numbers of tests
+            raise CollectionFailed(errors + process.stderr)
         return [Unit(SUITES[suite], name, test_count) for suite, name, test_count in json.load(listing)]
 
 
