@@ -16,7 +16,7 @@ from swarmlet.features.deployments.plan.access import find_lost_protection
 from swarmlet.features.deployments.plan.risks import find_downgrades, find_file_deletions, judge_snapshot, merge_risks
 from swarmlet.features.deployments.undo.detached_data import find_detached_data
 from swarmlet.model.databases import DatabaseConversion
-from swarmlet.model.deployments import Deployment, Risk, RiskKind
+from swarmlet.model.deployments import Deployment, DeploymentStatus, Risk, RiskKind
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.images import ImageManifest
 from swarmlet.model.snapshot_estimates import SnapshotEstimate
@@ -138,6 +138,9 @@ def decide(inputs: ReconcileInput, request: PlanRequest, facts: PlanFacts) -> Pl
         volumes = change.snapshot_volumes if snapshot_risk is None else ()
         conversions = tuple(facts.conversions.by_volume.values())
         record = request.deployment.model_copy(update={"is_known_to_break_old_code": precedents.breaks_old_code})
+        # A rehearsal tries the plan that its deployment will get when it is queued again.
+        if record.status is DeploymentStatus.REHEARSING:
+            record = record.with_status(DeploymentStatus.QUEUED, inputs.now)
         activated = describe_deployment(state, change, record, inputs.now, volumes, conversions)
 
     risks = []

@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.features.deployments.plan import gate
 from swarmlet.features.deployments.plan.core import Findings, Plan, PlanFacts, Precedents, list_volumes_to_measure
-from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin
+from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, Rehearsal
 from swarmlet.model.ids import NodeId
 from swarmlet.model.snapshot_estimates import SnapshotEstimate
 from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
@@ -100,3 +100,14 @@ def test_unchanged_deploy_without_a_record_writes_nothing(cluster: StatefulRelea
 
     assert gate.rule(plan, None).passage is gate.Passage.JOINS_CURRENT
     assert pass_gate(plan).operations == ()
+
+
+def test_deployment_can_be_planned_during_its_rehearsal_but_keeps_waiting(cluster: StatefulReleases) -> None:
+    number = cluster.open(DeploymentStatus.REHEARSING, rehearsal=Rehearsal(applies=True))
+
+    plan = plan_image(cluster, "app:2", deployment=cluster.stored(number).value)
+
+    assert plan.activated is not None
+    assert plan.activated.services["app"].template.image == "app:2"
+    assert cluster.commit(pass_gate(plan))
+    assert cluster.statuses() == ["healthy", "rehearsing"]
