@@ -325,8 +325,10 @@ def awaits_resume(service: Service, rollout: Rollout) -> bool:
 
 def awaits_volume_operation(state: ClusterState, service: Service) -> bool:
     """Return whether an operation, such as a move or a restore, is in progress on one of the service's volumes."""
-    sources = [mount.source for mount in service.spec.template.mounts if mount.source]
-    return any(state.operation_of(volume) for source in sources for volume in find_volumes_named(state, source))
+    for mount in service.spec.template.mounts:
+        if mount.source and any(map(state.operation_of, find_volumes_named(state, mount.source))):
+            return True
+    return False
 
 
 def sum_declared_waits_s(spec: ServiceSpec) -> float:
