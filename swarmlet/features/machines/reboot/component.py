@@ -67,7 +67,9 @@ class RebootsComponent(AgentComponent):
         state = term.state.copy()
         observed = self._cluster.membership.observed()
         jumped_at = term.clocks.clock_jumped_at
-        inputs = ReconcileInput(state, observed, term.now(), voters=survey.voters, clock_jumped_at=jumped_at)
+        inputs = ReconcileInput(
+            state, observed, term.now(), voters=survey.voters, clock_jumped_at=jumped_at, leader=survey.leader
+        )
         decision = await asyncio.to_thread(decide, stored.value, survey, inputs)
         reboot = decision.reboot
         if reboot != stored.value:

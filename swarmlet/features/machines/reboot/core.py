@@ -6,6 +6,7 @@
 - The step is copied to the node's record, where the controllers read it. `build_reboot_write` changes both at once, so
   however the reboot ends, no node stays marked. The operator's own cordon is never touched.
 - Every step has a time limit, after which the reboot stops for good. It stops at once if no wait can help.
+  A service that is starting has the time that the judge gives it, if that is longer.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,7 +14,12 @@ from collections.abc import Iterator, Sequence
 from msgspec import Struct
 
 from swarmlet.features.backup_records.records import records_of
-from swarmlet.features.machines.reboot.health import find_degraded_services, find_regressions, measure_baseline
+from swarmlet.features.machines.reboot.health import (
+    Regression,
+    find_degraded_services,
+    find_regressions,
+    measure_baseline,
+)
 from swarmlet.features.machines.reboot.impact import RebootImpact
 from swarmlet.features.machines.upgrade.core import NO_REPORT, TEXT_CHARS_MAX, Survey
 from swarmlet.features.volumes.core.operations import describe_operation
@@ -175,12 +181,13 @@ class _Turn:
             return self._wait("moving its tasks", outcome, step=RebootStep.EVACUATING, baseline=baseline)
 
         leaving_tasks = [task for task in self._impact.list_active_tasks(self._node) if self._is_leaving(task)]
-        degradation = next(find_degraded_services(self._inputs, reboot.baseline), "")
-        if leaving_tasks or degradation:
-            activity = self._describe_departure(leaving_tasks[0]) if leaving_tasks else degradation
-            decision = self._wait(activity, outcome)
-            moves = self._request_moves(leaving_tasks, is_settled=not degradation) if decision.reboot.is_active else []
+        regressions = list(find_degraded_services(self._inputs, reboot.baseline))
+        if leaving_tasks:
+            decision = self._wait(self._describe_departure(leaving_tasks[0]), outcome)
+            moves = self._request_moves(leaving_tasks, is_settled=not regressions) if decision.reboot.is_active else []
             return Decision(decision.reboot, moves)
+        if regressions:
+            return self._await_recovery(regressions, outcome)
         if address := next(self._find_floating_ips_to_move(), ""):
             return self._wait(f"moving the floating IP {address}", outcome)
 
@@ -211,11 +218,11 @@ class _Turn:
         reboot = self._reboot
         now = self._inputs.now
         if self._report.is_in_sync:
-            regression = next(find_regressions(self._inputs, self._node, reboot.baseline), "")
+            regressions = list(find_regressions(self._inputs, self._node, reboot.baseline))
         else:
-            regression = "its agent does not respond"
-        if regression:
-            return self._wait(regression, "has rebooted, but the cluster did not recover", healthy_since=None)
+            regressions = [Regression("its agent does not respond")]
+        if regressions:
+            return self._await_recovery(regressions, "has rebooted, but the cluster did not recover")
         if reboot.healthy_since is None or reboot.healthy_since > now:
             return self._update("checking that all stays healthy", healthy_since=now)
         if now - reboot.healthy_since < SETTLE_S:
@@ -228,6 +235,14 @@ class _Turn:
         # The last node was emptied, which may have left all replicas of a service on one host.
         rebalancing = plan_rebalance(self._inputs)
         return Decision(_end(reboot), [rebalancing.transaction] if rebalancing.moves else [])
+
+    def _await_recovery(self, regressions: Sequence[Regression], outcome: str) -> Decision:
+        """Wait for the step's time limit, and beyond it while the judge still awaits a start."""
+        starts = [regression for regression in regressions if regression.is_starting]
+        # The other regressions may follow from a slow start, as when a database is still recovering.
+        if starts and self._is_overdue():
+            return self._update(starts[0].description, healthy_since=None)
+        return self._wait(regressions[0].description, outcome, healthy_since=None)
 
     def _list_remaining_nodes(self) -> list[NodeId]:
         """Return the nodes whose turn is still to come, except those that have been removed."""

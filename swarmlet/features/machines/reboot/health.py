@@ -1,22 +1,33 @@
 """The meaning of "healthy again": whatever worked before a node's turn works afterwards.
 
-Demanding a cluster without any problem instead would let one broken service prevent every kernel update.
+Demanding a cluster without any problem instead would let one broken service prevent every kernel update. So a
+service is back if the judge (`controllers.convergence`) says that it has come up, or if it is no worse than before.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from math import isfinite
+from typing import NamedTuple
 
 from swarmlet.features.machines.reboot.impact import is_serving
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS, FaultKind, find_faults
 from swarmlet.model.ids import NodeId, ServiceId, stack_of
-from swarmlet.model.objects import Service, Task
+from swarmlet.model.objects import Task
 from swarmlet.model.reboots import HealthBaseline
-from swarmlet.model.spec import ServiceMode
 from swarmlet.model.volumes import MANAGED_CLASSES, CopyRole, Volume
+from swarmlet.workloads.controllers.convergence import Ready, Waiting, judge
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.data_nodes import has_role
 
 MISSING_COPY_KINDS = (*UNAVAILABLE_KINDS, FaultKind.UNDER_REPLICATED)
+
+
+class Regression(NamedTuple):
+    """A part of the cluster that does not work again yet."""
+
+    description: str
+    is_starting: bool = False
+    """Whether it is a service that is still within the time that its files give it for a start."""
 
 
 def measure_baseline(inputs: ReconcileInput, node: NodeId) -> HealthBaseline:
@@ -37,27 +48,29 @@ def measure_baseline(inputs: ReconcileInput, node: NodeId) -> HealthBaseline:
     )
 
 
-def find_regressions(inputs: ReconcileInput, node: NodeId, baseline: HealthBaseline) -> Iterator[str]:
-    """Yield a description of each part that works less well than in the baseline, causes first."""
+def find_regressions(inputs: ReconcileInput, node: NodeId, baseline: HealthBaseline) -> Iterator[Regression]:
+    """Yield each part that works less well than in the baseline, causes first."""
     if not baseline.had_node_problems:
-        yield from _list_node_problems(inputs, node)
+        yield from map(Regression, _list_node_problems(inputs, node))
     for name in baseline.volumes:
         stored = inputs.state.volumes.get(name)
         if stored and (fault := _find_missing_copy(inputs, stored.value)):
-            yield fault
+            yield Regression(fault)
     yield from find_degraded_services(inputs, baseline)
 
 
-def find_degraded_services(inputs: ReconcileInput, baseline: HealthBaseline) -> Iterator[str]:
-    """Yield a description of each service that has fewer ready tasks than in the baseline, and should have more."""
+def find_degraded_services(inputs: ReconcileInput, baseline: HealthBaseline) -> Iterator[Regression]:
+    """Yield each service that has fewer ready tasks than in the baseline, and has not come up with that number."""
     ready_counts = _count_replicas(_list_serving_tasks(inputs))
     for service, earlier_count in sorted(baseline.ready_counts.items()):
         stored = inputs.state.services.get(service)
-        if stored is None:
+        if stored is None or stored.value.is_stopped or ready_counts[service] >= earlier_count:
             continue
-        expected_count = min(earlier_count, _count_desired_tasks(inputs, stored.value))
-        if ready_counts[service] < expected_count:
-            yield f"{service} has {ready_counts[service]} of {expected_count} tasks ready"
+        verdict = judge(inputs, stored.value)
+        if not isinstance(verdict, Ready):
+            # A wait without a deadline, as for a node, is left to the reboot's own time limit.
+            is_starting = isinstance(verdict, Waiting) and isfinite(verdict.until)
+            yield Regression(f"{service} has {ready_counts[service]} of {earlier_count} tasks ready", is_starting)
 
 
 def _list_serving_tasks(inputs: ReconcileInput) -> list[Task]:
@@ -75,17 +88,6 @@ def _count_replicas(tasks: Iterable[Task]) -> Counter[ServiceId]:
     """Return the number of replicas of each service among some tasks. A task and its replacement count once."""
     slots = {(task.service, task.slot or task.node) for task in tasks}  # all tasks of a global service have slot 0
     return Counter(service for service, _ in slots)
-
-
-def _count_desired_tasks(inputs: ReconcileInput, service: Service) -> int:
-    """Return an upper bound on the tasks that a service should have now. It may have been scaled down or finished."""
-    if service.is_stopped:
-        return 0
-    tasks = [stored.value for stored in inputs.state.tasks_of(service.id)]
-    finished_count = sum(task.final_exit_code == 0 for task in tasks)
-    if service.spec.mode is ServiceMode.GLOBAL:
-        return len(inputs.state.nodes) - finished_count
-    return inputs.state.desired_replicas_of(service) - finished_count
 
 
 def _find_missing_copy(inputs: ReconcileInput, volume: Volume) -> str:

@@ -218,6 +218,24 @@ def test_service_that_does_not_recover_stops_the_reboot() -> None:
     assert rolling.shutdowns == [N2]
 
 
+@pytest.mark.parametrize(("start_s", "rebooted"), [(1200, (N2,)), (inf, ())], ids=["in time", "never"])
+def test_slow_start_has_the_time_that_a_deployment_would_give_it(start_s: float, rebooted: tuple[NodeId, ...]) -> None:
+    rolling = running(bound_to("n2").model_copy(update={"rollout": RolloutPolicy(deadline_s=1800)}))
+    cluster = rolling.cluster
+    rolling.start("n2")
+    returned_at = rolling.run(until=RebootStep.RECOVERING).step_started_at
+
+    def keep_starting() -> None:
+        if cluster.now - returned_at < start_s:
+            cluster.nodes[N2] = replace(cluster.nodes[N2], tasks={})
+            cluster.publish(cluster.running()[0], Phase.RUNNING, never_ready=True, changed_at=returned_at)
+
+    keep_starting()
+
+    assert rolling.run(keep_starting).rebooted == rebooted
+    assert cluster.now - returned_at == pytest.approx(min(start_s, 1800), abs=120)
+
+
 def test_application_that_crashed_while_its_database_was_away_has_recovered_once_it_stays_ready() -> None:
     rolling = running(bound_to("n3"))
     cluster = rolling.cluster
