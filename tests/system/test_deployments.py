@@ -291,9 +291,6 @@ def finish(releases: Sequence[Release]) -> None:
             release.open_gates()
         for release in releases:
             deployment = release.get("/deployments/2")
-            if release.stage == "rehearsing" and deployment["status"] == "held":
-                approval = {"risks": [f"not-rehearsed:{release.stack}"]}
-                release.entry.request("POST", f"/v1/stacks/{release.stack}/deployments/2/approvals", approval)
             if not deployment["ended_at"]:
                 raise NotYet(deployment)
         return True
@@ -335,7 +332,7 @@ def check_outcome(release: Release, victim: str, struck_at: float) -> None:
     assert sum(BUILD_OUTPUT in line for line in log) == 1, log
     assert log.count(outcome) == 1, log
     if victim != "client":
-        # A rehearsal that loses its node blames no release, and leaves the decision to a person.
+        # A rehearsal that loses its node blames no release. It is held, which ends the client, until the node is back.
         is_held = release.stage == "held" or (victim, release.stage) == ("data", "rehearsing")
         expected_status = HELD_STATUS if is_held else EXIT_STATUSES[outcome]
         assert release.client.wait(WITHIN_S) == expected_status, release.read_client_output()
