@@ -495,7 +495,7 @@ class Simulation:
             return "a host is away"
         if any(not stored.value.is_finished for stored in self.state.volume_operations.values()):
             return "an operation has not ended"
-        if [len(host.containers) for host in self.hosts.values() if host.containers] != [1]:
+        if not self._is_service_running():
             return "the service does not run"
         for volume in map(self.volume, self.names):
             current = [node for node in volume.replica_nodes if has_role(inputs, node, volume, CopyRole.REPLICA)]
@@ -514,6 +514,9 @@ class Simulation:
                 if is_outdated or copy.incoming or copy.partial_snapshots or (id_ in self._deleted and copy.describe()):
                     return f"{host.node} has leftovers of {id_}"
         return ""
+
+    def _is_service_running(self) -> bool:
+        return [len(host.containers) for host in self.hosts.values() if host.containers] == [1]
 
     def _note(self, event: str) -> None:
         self.log.append(f"{self.now - START:5.0f} {event}")
