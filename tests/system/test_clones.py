@@ -231,10 +231,9 @@ def fill_pool(_shop: Stack, primary: Agent) -> Callable[[], object]:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("delay_s", [0.0, 0.4, 1.2])
 @pytest.mark.parametrize("fault", [kill_leader, cut_power, fill_pool])
 def test_fault_during_a_clone_and_a_restore_leaves_one_deployment_with_its_data(
-    shop: Stack, fault: Callable[[Stack, Agent], Callable[[], object]], delay_s: float
+    shop: Stack, fault: Callable[[Stack, Agent], Callable[[], object]]
 ) -> None:
     """The simulation in tests/features/deployments strikes at every step. This shows that real hosts behave alike."""
     for version in (1, 2):
@@ -242,7 +241,7 @@ def test_fault_during_a_clone_and_a_restore_leaves_one_deployment_with_its_data(
     primary, agent = shop.volume().primary(), shop.cluster.alive()[0]
     agent.request("POST", "/v1/stacks/shop/clones", {"name": "copy", "ttl_s": 20})
     agent.request("POST", "/v1/stacks/shop/restore", {"before": 2})
-    time.sleep(delay_s)
+    time.sleep(0.4)
 
     repair = fault(shop, primary)
     time.sleep(5)

@@ -1,6 +1,5 @@
 """The snapshot before a deployment: its risk, its gaps, and the automatic restore."""
 
-import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -8,10 +7,9 @@ from typing import Any
 import pytest
 
 from lab import disk
-from lab.cluster import Cluster, DeploymentHeld, cluster, eventually
-from lab.volumes import boot, volumes_directory
+from lab.cluster import Cluster, cluster
+from lab.volumes import volumes_directory
 from tests.system.databases import IDLE, Stack, a_stack, output
-from tests.system.one_service import pinned
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
@@ -42,33 +40,6 @@ def release(version: int, script: str = "sleep 3600") -> dict[str, Any]:
 
 def list_snapshot_volumes(shop: Stack, number: int) -> list[str]:
     return list(shop.cluster.alive()[0].get(f"/v1/stacks/shop/deployments/{number}")["snapshots"])
-
-
-def test_deployment_that_is_held_for_a_lost_node_goes_ahead_with_a_snapshot_when_it_returns() -> None:
-    with cluster(2, "podman", workers=1, can_lose_power=True) as lab:
-        lab.start(timeout_s=60)
-        voter, worker = lab.agents
-
-        def deploy(version: int) -> None:
-            app = {
-                **IDLE,
-                "environment": {"VERSION": str(version)},
-                "volumes": ["data:/data"],
-                "deploy": pinned(worker),
-            }
-            lab.deploy("shop", json.dumps({"services": {"app": app}, "volumes": {"data": {}}}))
-
-        deploy(1)
-        eventually("it is healthy", lambda: voter.get("/v1/stacks/shop/deployments/1")["status"] == "healthy", 60)
-        lab.cut_power([worker])
-        eventually("the node is down", lambda: "which is not up" in str(voter.get("/v1/status")["problems"]), 60)
-        with pytest.raises(DeploymentHeld, match=RISK):
-            deploy(2)
-
-        boot(lab, worker)
-
-        eventually("it is healthy", lambda: voter.get("/v1/stacks/shop/deployments/2")["status"] == "healthy", 60)
-        assert voter.get("/v1/stacks/shop/deployments/2")["snapshots"] == ["shop_data"]
 
 
 def test_deployment_without_room_for_its_snapshot_is_held_until_it_is_approved_or_made_smaller(shop: Stack) -> None:

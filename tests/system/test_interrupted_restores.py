@@ -1,4 +1,6 @@
-"""The client, the leader or the data's agent is killed at each stage of a restore, which is then repeated three times.
+"""The client or the data's agent is killed at each stage of a restore, which is then repeated three times.
+
+The simulation in tests/features/deployments does the same with the leader, and with other faults.
 
 One stack waits in each stage, so that a single fault strikes all stages at once. A stack has its data on two hosts.
 Its tasks wait for a gate: a file that the test creates in their containers, since a restore replaces their volumes.
@@ -15,14 +17,14 @@ import pytest
 
 from lab.cluster import SWARMLET, Agent, Cluster, ConditionTimeout, NotYet, eventually
 from lab.terminal import client_environment
-from lab.volumes import boot, volume_cluster, volumes_directory
+from lab.volumes import volume_cluster, volumes_directory
 from tests.system.databases import IDLE, WITHIN_S, only_on
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]
 STATUSES = {"copying": "restoring", "sealing": "restoring", "stopping": "stopping", "starting": "rolling out"}
 """The deployment's status by stage. `sealing` waits for the tasks that have the data, and `stopping` for the others."""
 OPERATION_STEPS = {"copying": "preparing", "sealing": "stopping"}
-VICTIMS = ("client", "leader", "data")
+VICTIMS = ("client", "data")
 VOLUMES = ("rows", "uploads")
 COPIED_FILES = 10_000
 """No gate can prolong the copy, but this many files do."""
@@ -145,7 +147,7 @@ class Restore:
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    with volume_cluster(None, can_lose_power=True) as lab:
+    with volume_cluster(None) as lab:
         lab.use_default_node_wait()
         lab.start(timeout_s=60)
         yield lab
@@ -172,22 +174,15 @@ def strike(lab: Cluster, victim: str, restores: Sequence[Restore]) -> None:
         return
 
     entry = restores[0].entry
-    agent = lab.leader() if victim == "leader" else restores[0].home
-    assert agent is not entry, "the leader has changed before the fault"
-    if victim == "leader":
-        agent.lose_host()
-    else:
-        agent.kill()
+    agent = restores[0].home
+    agent.kill()
 
     def is_noticed() -> bool:
         status = entry.get("/v1/status")
         return bool(status["nodes_alive"] == len(lab.agents) - 1 and status["leader"] not in ("", None, agent.name))
 
     eventually("the others go on without it", is_noticed, WITHIN_S, 0.2)
-    if victim == "leader":
-        boot(lab, agent)
-    else:
-        agent.start(lab.addresses)
+    agent.start(lab.addresses)
     lab.wait_formed(WITHIN_S)
 
 
