@@ -125,7 +125,10 @@ class Shop:
         """Give the current deployment and its revisions an outcome."""
         now = self.agent.clocks.now()
         stored = self.state.deployments[STACK][self.current.number]
-        steps = [build_write(stored.value.with_status(status, now, applied_at=now), stored)]
+        deployment = stored.value
+        if not deployment.can_become(status):
+            deployment = deployment.with_status(DeploymentStatus.ROLLING_OUT, now)
+        steps = [build_write(deployment.with_status(status, now, applied_at=now), stored)]
         for name in stored.value.changed:
             service = self.state.services[ServiceId(f"shop.{name}")]
             revision = Revision(
