@@ -47,6 +47,9 @@ class JailedProgram(Protocol):
     async def wait(self) -> None:
         """Wait for its exit. Raises `StorageError` if it has failed."""
 
+    async def interrupt(self) -> None:
+        """Send it SIGINT if it still runs, and wait for its exit."""
+
     async def wait_for_status(self) -> tuple[int, str]:
         """Wait for its exit, and return its exit status and the start of its standard error."""
 
