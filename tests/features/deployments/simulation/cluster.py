@@ -210,11 +210,20 @@ class ReleaseSimulation(Simulation):
             self.backups.restic.kill_processes(node)
         super().inject(fault, node, duration_s)
 
+    def _has_deleted_volume(self, task: Task) -> bool:
+        """Return whether a task belongs to a removed clone. Its node may not have heard of that yet."""
+        return any(ref.id in self._deleted for ref in task.volumes.values())
+
+    @override
+    def check_mount(self, host: Host, task: Task) -> None:
+        if not self._has_deleted_volume(task):
+            super().check_mount(host, task)
+
     @override
     def write(self, host: Host, task: Task) -> None:
         assert isinstance(host, ServiceHost)
-        if any(ref.id in self._deleted for ref in task.volumes.values()):
-            return  # the tasks of a removed clone may still be stopping
+        if self._has_deleted_volume(task):
+            return
         super().write(host, task)
         if self._has_clients and stack_of(task.service) == STACK and task.volumes and host.is_ready(task):
             host.served_ids.add(task.id)
