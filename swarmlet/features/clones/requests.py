@@ -24,7 +24,8 @@ from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, Refus
 from swarmlet.workloads.admission.policies.inheritance import find_restrictions_to_inherit
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release
-from swarmlet.workloads.controllers.stacks.deployments import check_volumes_are_idle, list_services, require_activated
+from swarmlet.workloads.controllers.stacks.deployments import check_volumes_are_idle, list_services
+from swarmlet.workloads.controllers.stacks.lifecycle import require_activated
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available, is_missing
 from swarmlet.workloads.stack_isolation import DATABASE_FILE_PATTERN, Isolation
 

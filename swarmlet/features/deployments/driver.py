@@ -22,7 +22,6 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Background, DeploymentMoved
 from swarmlet.features.deployments.core.log import LineKind, LogEvent
 from swarmlet.features.deployments.core.narration import Narrator
-from swarmlet.features.deployments.core.outcome import list_awaited_services
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.endpoints import BUILD_SILENCE_S_MAX
 from swarmlet.features.deployments.logs import DeploymentLogs, name_log
@@ -39,6 +38,7 @@ from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end
+from swarmlet.workloads.controllers.stacks.outcomes import list_awaited_services
 
 OBSERVATION_INTERVAL_S = 0.1
 IDLE_OBSERVATION_INTERVAL_S = 2.0

@@ -2,7 +2,6 @@
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.service_views import rollout_view
-from swarmlet.features.deployments.core.outcome import list_awaited_services
 from swarmlet.features.deployments.core.progress import describe_volume_work
 from swarmlet.features.deployments.endpoints import DeploymentView
 from swarmlet.features.deployments.plan.risk_views import build_risk_views
@@ -12,6 +11,7 @@ from swarmlet.model.revisions import RolloutState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.warnings import load_warnings
 from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
+from swarmlet.workloads.controllers.stacks.outcomes import list_awaited_services
 
 
 def build_deployment_view(snapshot: ClusterSnapshot, deployment: Deployment, reader: Principal) -> DeploymentView:

@@ -8,7 +8,6 @@ import pytest
 from swarmlet.features.backups.restic import Restic
 from swarmlet.features.clones import requests as clone_requests
 from swarmlet.features.deployments import rehearsal
-from swarmlet.features.deployments.core import outcome
 from swarmlet.features.deployments.plan import gate, risks
 from swarmlet.features.deployments.stages import restore, start
 from swarmlet.features.deployments.undo import quiescence, restores, traffic
@@ -20,6 +19,7 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.model.volumes import OperationKind, VolumeOperation
 from swarmlet.workloads.controllers.convergence import Cause, Failed, Ready, Verdict, Waiting, judge
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.stacks import outcomes
 from tests.features.deployments.simulation.hosts import SLOW_START_S
 from tests.features.deployments.simulation.operations import Operation
 from tests.features.deployments.simulation.schedules import (
@@ -102,7 +102,7 @@ def test_a_gate_that_ignores_risks_is_caught(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_leader_that_ignores_failed_rollouts_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outcome, "judge", lambda *_: Ready())
+    monkeypatch.setattr(outcomes, "judge", lambda *_: Ready())
 
     with pytest.raises(Violation, match="healthy while its services are not"):
         search(Operation.FAILING_DEPLOY, Operation.MOVE)
@@ -115,7 +115,7 @@ def test_a_second_rule_that_gives_up_on_a_slow_start_is_caught(monkeypatch: pyte
         is_late = isinstance(verdict, Waiting) and min(ages_s, default=0) > SLOW_START_S - 2
         return Failed("it is too slow", Cause.DEADLINE) if is_late else verdict
 
-    monkeypatch.setattr(outcome, "judge", judge_impatiently)
+    monkeypatch.setattr(outcomes, "judge", judge_impatiently)
 
     with pytest.raises(Violation, match="a working release has failed"):
         search(Operation.DEPLOY, Operation.DEPLOY)

@@ -13,13 +13,13 @@ from swarmlet.cli.convergence import NotConverged, wait_converged
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.features.clones.lifecycle import find_unready_service
 from swarmlet.features.deployments.core.obstacles import find_start_failure
-from swarmlet.features.deployments.core.outcome import judge_deployment
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import Phase, ServiceProblem
 from swarmlet.model.spec import HealthCheck, TcpProbe
 from swarmlet.workloads.controllers.convergence import Cause, Failed, Waiting, judge
+from swarmlet.workloads.controllers.stacks.outcomes import judge_deployment
 from tests.features.deployments.deployment_builders import STACK
 from tests.features.deployments.scenario_runner import Scenario, parse_service
 from tests.workloads.controllers.controllers_builders import APP

@@ -39,7 +39,8 @@ from swarmlet.model.volume_claims import find_initializing_volumes, list_written
 from swarmlet.model.volumes import Volume
 from swarmlet.workloads.controllers.convergence import Failed
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import list_skippable_services, require_activated
+from swarmlet.workloads.controllers.stacks.deployments import list_skippable_services
+from swarmlet.workloads.controllers.stacks.lifecycle import require_activated
 
 TESTS_MAX = 2
 """The number of slots for concurrent tests. Each stack runs at most one test at a time."""

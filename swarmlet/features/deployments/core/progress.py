@@ -1,12 +1,11 @@
 """The one entry point of the leader's decisions about activated deployments: choose each stack's next step.
 
-The steps themselves are in `stages` (snapshot, conversion, restore), `outcome` and `undo.automatic`. Everything follows
-from committed state and from what the nodes report, so a new leader continues where the last one stopped.
+The steps are in `stages` (snapshot, conversion, restore), `controllers.stacks.outcomes` and `undo.automatic`.
+Everything follows from committed state and from the nodes' reports, so a new leader continues where the last stopped.
 """
 
 from collections.abc import Iterator
 
-from swarmlet.features.deployments.core.outcome import update_outcome
 from swarmlet.features.deployments.stages import awaited_data, overlap
 from swarmlet.features.deployments.stages.conversions import advance_conversion, fail_conversion
 from swarmlet.features.deployments.stages.restore import advance_restore, fail_restore
@@ -17,7 +16,7 @@ from swarmlet.features.deployments.stages.snapshot import (
     fail_snapshot,
 )
 from swarmlet.features.deployments.stages.start import build_start, convert_or_start
-from swarmlet.features.deployments.undo import automatic, quiescence
+from swarmlet.features.deployments.undo import automatic, losses, quiescence, rollback
 from swarmlet.features.deployments.undo.quiescence import STOP_WAIT_S
 from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.operations import build_failure
@@ -37,6 +36,7 @@ from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
 from swarmlet.workloads.controllers.stacks.lifecycle import build_status
+from swarmlet.workloads.controllers.stacks.outcomes import decide_outcome, find_failed_task
 from swarmlet.workloads.memory.record import build_memory_deletions
 
 POLL_S = 0.1
@@ -130,7 +130,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName) -> Iterator[Transac
     elif current.value.status is DeploymentStatus.ROLLING_BACK:
         yield automatic.undo(inputs, current)
     elif current.value.has_started:
-        yield update_outcome(inputs, current)
+        yield _record_outcome(inputs, current)
 
 
 def _has_rival_withdrawn(state: ClusterState, deployment: Deployment) -> bool:
@@ -140,6 +140,32 @@ def _has_rival_withdrawn(state: ClusterState, deployment: Deployment) -> bool:
         if rival is not None and rival.value.status.is_outcome and not rival.value.is_activated:
             return True
     return False
+
+
+def _record_outcome(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
+    """Return the transaction that updates the status of a stack's current deployment, or None if it stays the same."""
+    deployment = stored.value
+    outcome = decide_outcome(inputs, deployment)
+    if outcome is None:
+        return None
+    status = outcome.status
+    judged = deployment.with_status(status, inputs.now, reason=outcome.reason, has_stalled=outcome.has_stalled)
+    if status is DeploymentStatus.ROLLING_BACK:
+        judged = judged.model_copy(update={"failed_task": find_failed_task(inputs.state, inputs.observed, deployment)})
+    if status is DeploymentStatus.HEALTHY:
+        judged = judged.model_copy(update={"image_ids": losses.list_unpinned_image_ids(inputs, deployment.stack)})
+    if not deployment.is_rollback:
+        notes = _describe_data_changes(inputs, judged) if status is DeploymentStatus.FAILED else ()
+        judged = judged.model_copy(update={"notes": notes})
+    return build_status(stored, judged)
+
+
+def _describe_data_changes(inputs: ReconcileInput, deployment: Deployment) -> tuple[str, ...]:
+    """Return the note that offers a failed deployment's snapshot, if it has one and a new task may have run."""
+    started_names = rollback.list_possible_writers(inputs.state, inputs.observed, [deployment])
+    if not deployment.snapshots or not started_names or inputs.state.last_healthy_deployment(deployment) is None:
+        return ()
+    return (rollback.describe_changed_data(deployment, started_names),)
 
 
 def _expire_orphans(inputs: ReconcileInput, stack: StackName) -> Transaction | None:

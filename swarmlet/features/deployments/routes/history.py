@@ -30,10 +30,10 @@ from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks.deployments import (
     describe_trouble,
     find_troubled_deployment,
-    require_activated,
     require_deployment,
 )
 from swarmlet.workloads.controllers.stacks.diff import ChangeAction, diff_service_specs
+from swarmlet.workloads.controllers.stacks.lifecycle import require_activated
 from swarmlet.workloads.encryption.sources import decrypt_source, identify_source, load_written_values
 from swarmlet.workloads.encryption.templates import decrypt_spec
 

@@ -17,12 +17,9 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_service
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import (
-    next_deployment_number,
-    refuse,
-    require_activated,
-)
+from swarmlet.workloads.controllers.stacks.deployments import next_deployment_number, refuse
 from swarmlet.workloads.controllers.stacks.holds import check_is_sanitized
+from swarmlet.workloads.controllers.stacks.lifecycle import require_activated
 from swarmlet.workloads.memory.recall import require_accepted
 
 routes = Routes()

@@ -6,7 +6,7 @@ from swarmlet.features.deployments.stages import overlap
 from swarmlet.features.deployments.stages.start import SNAPSHOT_WAIT_S, convert_or_start
 from swarmlet.features.deployments.undo import quiescence
 from swarmlet.features.deployments.undo.quiescence import STOP_WAIT_S
-from swarmlet.features.volumes.core.operations import NewOperation, find_failures
+from swarmlet.features.volumes.core.operations import NewOperation
 from swarmlet.features.volumes.core.progress import advance_jointly, is_prepared
 from swarmlet.features.volumes.core.requests import build_snapshot_set
 from swarmlet.model.deployments import (
@@ -23,7 +23,7 @@ from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services, refuse
 from swarmlet.workloads.controllers.stacks.lifecycle import build_status
-from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
+from swarmlet.workloads.controllers.volumes.provisioning import find_failures, list_pending_conversions
 
 STOP_ORDER_WAIT_S = 5.0
 """How long a snapshot waits for the reconciler to stop the old tasks. It does not if the new ones could not start."""

@@ -39,7 +39,8 @@ from swarmlet.workloads.controllers.services.upgraded_data import (
 )
 from swarmlet.workloads.controllers.stacks import deployments, lifecycle
 from swarmlet.workloads.controllers.stacks.commands import admit_stack, build_service_writes
-from swarmlet.workloads.controllers.stacks.deployments import refuse, require_activated
+from swarmlet.workloads.controllers.stacks.deployments import refuse
+from swarmlet.workloads.controllers.stacks.lifecycle import require_activated
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 from swarmlet.workloads.stack_isolation import restrict_earlier_stack
 

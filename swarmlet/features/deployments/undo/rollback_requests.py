@@ -10,7 +10,7 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_service, require_stack
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import revision_history
-from swarmlet.workloads.controllers.stacks import deployments
+from swarmlet.workloads.controllers.stacks import deployments, lifecycle
 from swarmlet.workloads.controllers.stacks.commands import apply_deployment, record_service_rollback
 
 DETACHED_NOTES_MAX = 10
@@ -47,7 +47,7 @@ def choose_service_target(inputs: ReconcileInput, stack: StackName, name: str, t
     state = inputs.state
     service = require_service(state, service_id(stack, name)).value
     if to is not None:
-        target = deployments.require_activated(state, stack, to, inputs.now)
+        target = lifecycle.require_activated(state, stack, to, inputs.now)
         if name not in target.services:
             raise deployments.refuse(stack, f"had no service {name} in deployment {to}")
         return target
@@ -90,7 +90,7 @@ def changes_services(state: ClusterState, planned: Deployment) -> bool:
 
 def list_kept_services(state: ClusterState, planned: Deployment) -> list[str]:
     """Return the databases that keep their new image in a planned rollback."""
-    old_specs = deployments.require_activated(state, planned.stack, planned.rollback_to, planned.created_at).services
+    old_specs = lifecycle.require_activated(state, planned.stack, planned.rollback_to, planned.created_at).services
     return [name for name, spec in planned.services.items() if spec.template.image != old_specs[name].template.image]
 
 

@@ -42,7 +42,8 @@ from swarmlet.model.volumes import (
 from swarmlet.workloads.admission import RefusalKind
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import apply_deployment
-from swarmlet.workloads.controllers.stacks.deployments import refuse, require_activated
+from swarmlet.workloads.controllers.stacks.deployments import refuse
+from swarmlet.workloads.controllers.stacks.lifecycle import require_activated
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available, live_report, node_name
 
 UNSETTLED_STATUSES = (

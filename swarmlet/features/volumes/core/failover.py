@@ -9,7 +9,7 @@ tried once per outage; after that the volume waits for its primary or for an ope
 
 from collections.abc import Sequence
 
-from swarmlet.features.volumes.core.operations import build_failure, find_failures, start_operation
+from swarmlet.features.volumes.core.operations import build_failure, start_operation
 from swarmlet.features.volumes.core.progress import Decisions
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NODES, NodeStatus
@@ -25,6 +25,7 @@ from swarmlet.workloads.controllers.volumes.data_nodes import (
     live_report,
     node_name,
 )
+from swarmlet.workloads.controllers.volumes.provisioning import find_failures
 
 
 def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:

@@ -6,7 +6,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.volumes.core.operations import describe_operation, find_failures
+from swarmlet.features.volumes.core.operations import describe_operation
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
 from swarmlet.model.quantities import format_name_list, format_size, format_time
@@ -32,6 +32,7 @@ from swarmlet.workloads.controllers.volumes.data_nodes import (
     live_report,
     node_name,
 )
+from swarmlet.workloads.controllers.volumes.provisioning import find_failures
 from swarmlet.workloads.controllers.volumes.waits import has_backup, immovable_reason
 
 NEARLY_FULL_SHARE = 0.1

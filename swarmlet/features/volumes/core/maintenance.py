@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from swarmlet._util.backoff import Backoff
-from swarmlet.features.volumes.core.operations import deleted_volumes, find_failures, find_origins, start_operation
+from swarmlet.features.volumes.core.operations import deleted_volumes, find_origins, start_operation
 from swarmlet.features.volumes.core.progress import Decisions
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, find_initializing_volumes, is_scratch_volume
@@ -23,6 +23,7 @@ from swarmlet.workloads.controllers.volumes.data_nodes import (
     rank_targets,
     zone_of,
 )
+from swarmlet.workloads.controllers.volumes.provisioning import find_failures
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 
 MOVES_MAX = 2

@@ -182,16 +182,6 @@ def find_origins(state: ClusterState) -> dict[VolumeId, VolumeOperation]:
     return origins
 
 
-def find_failures(state: ClusterState, kind: OperationKind, volume: Volume) -> list[VolumeOperation]:
-    """Return the failed operations of a kind on a volume's current epoch, oldest first."""
-    failures = []
-    for stored in sorted(state.volume_operations.values(), key=lambda stored: stored.revision):
-        operation = stored.value
-        if operation.step is OperationStep.FAILED and operation.kind is kind and volume.ref in operation.volumes:
-            failures.append(operation)
-    return failures
-
-
 def find_set_operations(state: ClusterState, set_id: str) -> list[VolumeOperation]:
     """Return the operations that take one set of snapshots, sorted by node."""
     operations = [stored.value for stored in state.volume_operations.values() if stored.value.set_id == set_id]

@@ -512,7 +512,7 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     input_keys = [stored.key for stored in waiting_inputs.values()]
     operations += map(Delete, [*deployment_keys, *input_keys, STACKS + stack, *settings_keys])
     if keeps_secrets:
-        operations += deployments.build_last_release(state, stack).operations
+        operations += lifecycle.build_last_release(state, stack).operations
     operations += remember_removed_images(state, stack, [stored.value.spec for stored in services.values()])
 
     # A deployment that begins to wait meanwhile would outlive the stack, or leave its stored secrets behind. So require
@@ -573,7 +573,7 @@ def record_service_rollback(
     """Add a deployment to the transaction that rolls one service back. Raises `AdmissionError`."""
     stack = stack_of(id_)
     deployments.check_volumes_are_idle(state, stack)
-    current = deployments.require_activated(state, stack, None, now)
+    current = lifecycle.require_activated(state, stack, None, now)
     after = state.after(service_rollback)
     service = after.services[id_].value
     services = deployments.list_services(after, stack)

@@ -8,17 +8,30 @@ from collections.abc import Iterator
 
 from swarmlet.model.deployments import (
     DEPLOYMENT_INPUTS,
+    LAST_RELEASE_ID,
+    SAVED_DATA,
+    SAVED_DATA_LEVEL,
     Deployment,
     DeploymentStatus,
     Origin,
     RiskKind,
+    SavedData,
 )
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Stack
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
-from swarmlet.workloads.controllers.stacks.deployments import next_deployment_number, refresh_deployment
+from swarmlet.workloads.admission.refusals import require_stack
+from swarmlet.workloads.controllers.stacks.deployments import (
+    has_completed,
+    index_specs_by_name,
+    list_services,
+    next_deployment_number,
+    refuse,
+    require_deployment,
+)
+from swarmlet.workloads.controllers.stacks.outcomes import find_recorded_outcome, find_recorded_success
 
 ACTIVATED_KEPT_MAX = 10
 ATTEMPTS_KEPT_MAX = 20
@@ -146,3 +159,48 @@ def _prune_activated(state: ClusterState, stack: StackName) -> Iterator[Transact
     for deployment in activated[:excess]:
         if deployment.status.is_outcome and deployment.number not in protected_numbers:
             yield state.deployments[stack][deployment.number].build_delete()
+
+
+def refresh_deployment(state: ClusterState, deployment: Deployment, now: float) -> Deployment:
+    """Return a stack's current deployment with the outcome that its rollouts prove, and its services' present specs.
+
+    Specs also change between deploys, for example when a password is rotated. A later rollback to this deployment must
+    not undo that. A failed deployment keeps its original specs, as the record of what went wrong.
+    """
+    services = list_services(state, deployment.stack)
+    # Rollouts count only once the services were allowed to start, and a rollback in progress sets the outcome itself.
+    if deployment.has_started and deployment.status is not DeploymentStatus.ROLLING_BACK:
+        outcome = find_recorded_outcome(state, deployment) or find_recorded_success(state, deployment)
+        if outcome is not None and deployment.can_become(outcome.status):
+            deployment = deployment.with_status(outcome.status, now, reason=outcome.reason)
+
+    completed_names = tuple(service.spec.name for service in services if has_completed(state, service))
+    deployment = deployment.model_copy(update={"completed": completed_names})
+    if deployment.status.is_failure or deployment.status is DeploymentStatus.CANCELLED:
+        return deployment
+    return deployment.model_copy(update={"services": index_specs_by_name(services)})
+
+
+def require_activated(state: ClusterState, stack: StackName, number: int | None, now: float) -> Deployment:
+    """Return a deployment that a stack has been at, by default the current one. Raises `AdmissionError`."""
+    current_number = require_stack(state, stack).value.deployment
+    deployment = require_deployment(state, stack, number or current_number).value
+    if not deployment.is_activated:
+        raise refuse(stack, f"has never run deployment {number} ({deployment.status}): see 'swarmlet history {stack}'")
+    # The stored record of the current deployment lacks changes made since its activation, such as scaling.
+    if deployment.number == current_number:
+        return refresh_deployment(state, deployment, now)
+    return deployment
+
+
+def build_last_release(state: ClusterState, stack: StackName) -> Transaction:
+    """Return the write that remembers which release has last run on the volumes of a stack that is being removed."""
+    started = [deployment for deployment in state.list_activated_deployments(stack) if deployment.started_at]
+    if not started or state.active_feature_level < SAVED_DATA_LEVEL:
+        return Transaction((), ())
+    stored_stack = state.stacks[stack]
+    release = started[-1]
+    if release.number == stored_stack.value.deployment:
+        release = refresh_deployment(state, release, release.started_at)
+    record = SavedData(stack=stack, id=LAST_RELEASE_ID, stack_created=stored_stack.created, release=release)
+    return build_write(record, state.tables[SAVED_DATA].objects.get(f"{stack}/{LAST_RELEASE_ID}"))

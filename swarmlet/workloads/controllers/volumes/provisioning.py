@@ -23,7 +23,15 @@ from swarmlet.model.volume_claims import (
     list_replicas,
     volume_problem,
 )
-from swarmlet.model.volumes import Delivery, Volume, VolumeClass, VolumeOptions
+from swarmlet.model.volumes import (
+    Delivery,
+    OperationKind,
+    OperationStep,
+    Volume,
+    VolumeClass,
+    VolumeOperation,
+    VolumeOptions,
+)
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 
 IMAGE_VOLUMES_MAX = 32
@@ -267,3 +275,13 @@ def _register_image_volumes(
 def _refusal(task: TaskId, reason: str) -> AdmissionError:
     message = f"cannot provision the volumes of task {task}: {reason}"
     return AdmissionError(AdmissionRefusal("volume-provisioning", TASKS + task, message, RefusalKind.CONFLICT))
+
+
+def find_failures(state: ClusterState, kind: OperationKind, volume: Volume) -> list[VolumeOperation]:
+    """Return the failed operations of a kind on a volume's current epoch, oldest first."""
+    failures = []
+    for stored in sorted(state.volume_operations.values(), key=lambda stored: stored.revision):
+        operation = stored.value
+        if operation.step is OperationStep.FAILED and operation.kind is kind and volume.ref in operation.volumes:
+            failures.append(operation)
+    return failures
