@@ -1,7 +1,7 @@
 """The judge: decide whether a service has come up, is still awaited, or has failed.
 
-Rollouts, deployments, rehearsals, clones, test restores, reboots and the API all ask here. Nothing else has a rule or a
-timeout for a start. `judge_task` decides for one task, and `judge` for a service.
+Rollouts, deployments, rehearsals, clones, test restores, reboots and the API all ask here. `judge_task` decides for one
+task, and `judge` for a service.
 
 - Verdicts follow from stored times and the nodes' reports. So every node gives the same one, and a new leader begins
   no wait again.
@@ -10,8 +10,8 @@ timeout for a start. `judge_task` decides for one task, and `judge` for a servic
   a start in the wrong order. A start that shows no failure has until `deadline_s`.
 - Work that has a limit of its own is awaited for as long as it takes: a migration, a job, a pull, an operation on a
   volume, a new machine. So is a person.
-- A running rollout that will pause or roll back decides first, since it also weighs the share of failed tasks and the
-  canary's requests. It uses the same rule for each task.
+- A running rollout that will pause or roll back decides first (`services.rollout_progress`). It uses the same rule for
+  each task, and adds the comparison with the old release: an early crash, the share of failed tasks, a canary.
 - No verdict is final. The cluster keeps trying, and each caller decides what a failure means to it.
 
 `_Trial.decide` lists the questions in their order. Evidence of harm comes before readiness there, so a source such as
@@ -348,6 +348,10 @@ class _Evidence(Struct, frozen=True):
     cause: Cause
 
 
+def _is_on_its_way(verdict: Verdict) -> bool:
+    return isinstance(verdict, Waiting) and verdict.kind is not Wait.START
+
+
 class _Trial:
     """The examination of one service."""
 
@@ -359,6 +363,8 @@ class _Trial:
         self._policy = census.service.spec.rollout
         self._verdicts = verdicts
         """Those of the dependencies that were already judged, shared among their dependents."""
+        # A service may depend on a database that declares the opposite.
+        self._verdicts.setdefault(self._service.id, Ready())
 
     def decide(self) -> Verdict:
         """Return the verdict. The first question that has an answer decides."""
@@ -417,7 +423,11 @@ class _Trial:
     def _describe_shortfall(self) -> str:
         census = self._census
         count = f"{census.updated} of {census.desired} {'new tasks ' if census.outdated else ''}ready"
-        problem = census.problem or ("in a crash loop" if census.crash_looping else "still starting")
+        problem = census.problem
+        if not problem and census.crash_looping:
+            problem = "in a crash loop"
+        elif not problem:
+            problem = "still starting" if census.updated < census.desired else "not settled"
         node_reasons = "".join(f"; {node}: {reason}" for node, reason in sorted(census.placement.per_node.items()))
         return f"{count}, {problem}{node_reasons}"
 
@@ -451,10 +461,19 @@ class _Trial:
             # A node that is damaged, or that still runs another task, says nothing about this one.
             is_excused = status.is_engine_damaged or status.is_blocked
             cannot_start = status.is_awaiting_container and is_stuck(status) and not is_excused
+            # A job's run counts the failures of its tasks itself, once they have started.
+            is_left_to_run = self._census.job is not None and not status.is_awaiting_container
             if cannot_start and not self._is_rolled_back_on_failure:
                 yield _Evidence(self._find_start_failure_time(task, status), Cause.TASK)
-            elif self._census.job is None and not self._is_left_to_rollout:  # a job's run counts its failures itself
+            elif not is_left_to_run and not self._is_left_to_rollout:
                 yield from self._examine_task(task, status)
+
+        # An agent that has restarted reports its tasks as unobserved until the container engine answers.
+        for task in self._census.unfinished:
+            report = self._inputs.observed.status_of(task)
+            if report is not None and report.is_unobserved and not self._is_unaccounted_for(task.node):
+                silent_since = max(self._read_change_time(task, report), self._requested_at)
+                yield _Evidence(silent_since + self._policy.deadline_s, Cause.DEADLINE)
 
     def _find_start_failure_time(self, task: Task, status: TaskStatus) -> float:
         """Return when a task that its node cannot start counts as failed."""
@@ -525,8 +544,12 @@ class _Trial:
         spec = self._service.spec
         if list_coming_machines(self._state, self._service.id):
             return False
-        # A dependency has a deadline of its own, unless it needs a person.
-        if any(isinstance(verdict, Waiting) and verdict.kind is Wait.PROGRESS for verdict in self._awaited_verdicts):
+        # A dependency that is on its way has a deadline of its own.
+        if any(map(_is_on_its_way, self._awaited_verdicts)):
+            return False
+        # A canary waits for enough requests, since failing would undo every deploy at night.
+        canary = spec.rollout.canary
+        if canary is not None and canary.analysis is not None and census.rollout and census.rollout.step_reached_at:
             return False
         for _, status in self._reported_tasks:
             if (spec.job is not None and status.phase is Phase.RUNNING) or (is_init_service(spec) and status.ready):
@@ -535,7 +558,7 @@ class _Trial:
         if any(map(self._is_unaccounted_for, self._node_ids)):
             return False
         # Without a rollout, the leader may just not have reacted yet to whatever has disturbed the service.
-        return self._is_rolling_out or bool(census.placement.message)
+        return self._is_rolling_out or bool(census.placement.message or census.stopping)
 
     # Circumstances
 
@@ -661,7 +684,12 @@ class _Trial:
     @cached_property
     def _advanced_at(self) -> float:
         """When the service, or something that it waits for, last made progress."""
-        times = [self._requested_at, self._find_last_progress(self._service)]
+        own_progress_at = self._find_last_progress(self._service)
+        # A task that alternates between ready and unready would otherwise renew the deadline forever. A canary may
+        # rightly be much older than that, and must not fail for a moment of unreadiness.
+        if self._is_rolling_out and self._policy.canary is None and self._census.current:
+            own_progress_at = min(own_progress_at, max(map(self._find_start_limit, self._census.current)))
+        times = [self._requested_at, own_progress_at]
         times += map(self._find_last_progress, self._find_siblings(*self._service.spec.depends_on))
         for stored in self._state.volume_operations.values():
             if stored.value.stack == self._service.stack and stored.value.is_finished:
@@ -685,21 +713,15 @@ class _Trial:
             is_database = sibling.spec.job is None and identify_image(sibling.spec.template.image) is not None
             if sibling.is_stopped or not (sibling.id in needed_ids or (is_database and may_need_database)):
                 continue
-            if self._is_starting(sibling):
+            if _is_on_its_way(self._judge_dependency(sibling)):
                 return inf
             ready_at = max(ready_at, self._find_last_progress(sibling))
         return ready_at
 
-    def _is_starting(self, service: Service) -> bool:
-        rollout = find_current_rollout(self._state, service)
-        if service.spec.job is None and (rollout is None or rollout.state is RolloutState.RUNNING):
-            return True
-        for stored in self._state.tasks_of(service.id):
-            status = self._inputs.observed.status_of(stored.value)
-            has_settled = status is not None and (status.ready or status.phase is Phase.EXITED or is_stuck(status))
-            if stored.value.may_start and not has_settled:
-                return True
-        return False
+    def _find_start_limit(self, task: Task) -> float:
+        status = self._inputs.observed.status_of(task)
+        pull_s = status.pull_s if status else 0
+        return task.created_at + pull_s + _allow_for_start_s(task.template, self._policy)
 
     def _find_last_progress(self, service: Service) -> float:
         """Return when a service last took a step. A crash loop only repeats its steps, and a schedule never ends."""

@@ -5,7 +5,7 @@ A file has commands, each followed by its expected output, which is indented. Li
     nodes NAME...              create the cluster; the last node leads
     tasks IMAGE BEHAVIOUR      what the image's tasks do from now on (see `Scenario._advance`); by default they work
     deploy SERVICE [; ...]     a service is IMAGE with options (see `parse_service`)
-    scale SERVICE COUNT | restart SERVICE | resume SERVICE | cancel NUMBER
+    scale SERVICE COUNT | stop SERVICE | start SERVICE | restart SERVICE | resume SERVICE | cancel NUMBER
     node NAME down|up
     elect NAME                 another node leads, and knows only the stored state and the gossip
     wait DURATION              print each change of a deployment with its time, and then the images that serve
@@ -17,15 +17,17 @@ from dataclasses import dataclass, field
 
 from swarmlet.model.ids import NodeId, ServiceId, service_id
 from swarmlet.model.objects import DesiredTaskState, Task
-from swarmlet.model.observed import Health, LastCrash, Liveness, Phase
+from swarmlet.model.observed import Health, LastCrash, Liveness, Phase, TaskStatus
 from swarmlet.model.quantities import format_duration, parse_duration_s
 from swarmlet.model.service.job import JobPolicy
-from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
-from swarmlet.model.spec import DependencyCondition, Resources, ServiceSpec
+from swarmlet.model.service.placement import Constraint, Placement
+from swarmlet.model.service.rollout import Canary, CanaryAnalysis, FailureAction, RolloutPolicy, UpdatePolicy
+from swarmlet.model.spec import DependencyCondition, Resources, ServiceMode, ServiceSpec
 from swarmlet.node.settings import NodeSettings
 from swarmlet.workloads.controllers.incremental import IncrementalReconciler
 from swarmlet.workloads.controllers.services.revision_history import resume_rollout
 from swarmlet.workloads.controllers.stacks.commands import build_requested_scale, build_restart
+from swarmlet.workloads.controllers.stacks.stopping import StackAction, build_action
 from tests.features.deployments.deployment_builders import STACK, Releases, service
 from tests.workloads.controllers.controllers_builders import MIB
 
@@ -54,12 +56,6 @@ class Scenario(Releases):
                 self.behaviours[image] = " ".join(behaviour)
             case ["deploy", *_]:
                 self.activate(*map(parse_service, line.removeprefix("deploy").split(";")))
-            case ["scale", name, count]:
-                assert self.commit(build_requested_scale(self.state, identify(name), int(count), self.now))
-            case ["restart", name]:
-                assert self.commit(build_restart(self.state, identify(name), salt=str(self.now)))
-            case ["resume", name]:
-                assert self.commit(resume_rollout(self.state, identify(name), self.now))
             case ["cancel", number]:
                 self.cancel(int(number))
             case ["node", name, ("down" | "up") as condition]:
@@ -69,9 +65,24 @@ class Scenario(Releases):
                 self._passes = IncrementalReconciler()
             case ["wait", duration]:
                 return list(self._wait(parse_duration_s(duration)))
-            case _:
-                raise AssertionError(f"unknown command: {line}")
+            case words:
+                self._change_service(words)
         return []
+
+    def _change_service(self, words: list[str]) -> None:
+        match words:
+            case ["scale", name, count]:
+                assert self.commit(build_requested_scale(self.state, identify(name), int(count), self.now))
+            case ["restart", name]:
+                assert self.commit(build_restart(self.state, identify(name), salt=str(self.now)))
+            case [("stop" | "start") as action, name]:
+                assert self.commit(
+                    build_action(self.state, self.observed, STACK, StackAction(action), [name], self.now)
+                )
+            case ["resume", name]:
+                assert self.commit(resume_rollout(self.state, identify(name), self.now))
+            case _:
+                raise AssertionError(f"unknown command: {words}")
 
     def pass_time(self, duration_s: float) -> Iterator[float]:
         """Run the cluster, and yield the elapsed time after each round."""
@@ -99,16 +110,29 @@ class Scenario(Releases):
     def _advance(self, task: Task) -> None:
         status = self.status(task)
         behaviour = self.behaviours.get(task.template.image, "work")
-        if task.desired is DesiredTaskState.STOP or behaviour == "work":
+        if behaviour == "never stop" and task.desired is DesiredTaskState.STOP:
+            self.publish(task, Phase.STOPPING)
+        elif task.desired is DesiredTaskState.STOP or behaviour in ("work", "never stop"):
             super()._advance(task)
+        elif behaviour == "go unobserved":
+            self.publish(task, Phase.PENDING, is_unobserved=True)
+        elif behaviour == "are blocked":
+            self.publish(task, Phase.PENDING, is_blocked=True, message="waiting for another task", never_ready=True)
         elif behaviour == "lack the image":
             self.publish(task, Phase.PENDING, message="no such image", missing_image="0", never_ready=True)
         elif behaviour == "cannot start":
             self.publish(task, Phase.PENDING, message="port 80 is in use by another program", never_ready=True)
         elif status is None or status.phase is Phase.PENDING:
             super()._advance(task)
-        elif behaviour == "start slowly":
+        else:
+            self._run_container(task, status, behaviour)
+
+    def _run_container(self, task: Task, status: TaskStatus, behaviour: str) -> None:
+        if behaviour == "start slowly":
             self.publish(task, Phase.RUNNING, never_ready=True)
+        elif behaviour == "flap":
+            self.publish(task, Phase.STARTING)  # a change of readiness moves `changed_at`
+            self.publish(task, Phase.RUNNING, Health.HEALTHY, unready=status.ready, in_observation=True)
         elif behaviour == "fail their checks":
             self.publish(task, Phase.RUNNING, Health.UNHEALTHY, message="its health check fails")
         elif behaviour == "listen on another port":
@@ -155,6 +179,13 @@ def parse_service(text: str) -> ServiceSpec:
     fields = {"rollout": rollout, "replicas": int(options.pop("replicas", "1"))}
     if needed := options.pop("needs", ""):
         fields["depends_on"] = {needed: DependencyCondition.STARTED}
+    if options.pop("global", None) is not None:
+        fields["mode"] = ServiceMode.GLOBAL
+    if zone := options.pop("zone", ""):
+        fields["placement"] = Placement(constraints=(Constraint(attribute="node.labels.zone", value=zone),))
+    if options.pop("analysed_canary", None) is not None:
+        canary = Canary(steps=(30,), hold_s=300, analysis=CanaryAnalysis())
+        fields["rollout"] = rollout.model_copy(update={"canary": canary})
     if options.pop("job", None) is not None:
         fields["job"] = JobPolicy(retries=0)
     if memory_mib := options.pop("memory_mib", ""):

@@ -43,6 +43,16 @@ STATES = {
     "database starts": (SLOW_DATABASE, "waiting"),
     "not retried since the database is ready": (f"{SLOW_DATABASE} | tasks postgres:17 work | wait 2s", "waiting"),
     "crash on a ready database": (f"{SLOW_DATABASE} | tasks postgres:17 work | wait 1m", "failed"),
+    "database has failed too": (
+        "tasks postgres:17 crash | tasks app:1 crash | deploy postgres:17; app:1 | wait 1m",
+        "failed",
+    ),
+    "engine is silent": (f"{RUNNING} | wait 1h | tasks app:1 go unobserved | wait 5m", "waiting"),
+    "engine stays silent": (f"{RUNNING} | wait 1h | tasks app:1 go unobserved | wait 12m", "failed"),
+    "old task never stops": (
+        f"{RUNNING} | tasks app:1 never stop | stop app | wait 5s | start app | wait 12m",
+        "failed",
+    ),
     "long migration": ("deploy init:1; app:1 after=init | wait 5h", "waiting"),
     "failed migration": ("tasks init:1 exit with 1 | deploy init:1; app:1 after=init | wait 20s", "failed"),
     "busy for a while": (f"{RUNNING} | wait 1h | tasks app:1 fail their checks | wait 2m", "waiting"),

@@ -443,7 +443,8 @@ def rollout_failure_reason(
     if record.status is None or not has_current_report:
         return ""
     node = record.node.observed if record.node else None
-    verdict = judge_task(record.task, record.status, node, policy, failures_count_from, view.now)
+    counted_from = _find_start_of_count(record, failures_count_from)
+    verdict = judge_task(record.task, record.status, node, policy, counted_from, view.now)
     if isinstance(verdict, Waiting):
         view.schedule_reconcile(verdict.until)
     return verdict.reason if isinstance(verdict, Failed) else ""
@@ -456,9 +457,15 @@ def is_readiness_overdue(
     if record.status is None or record.readiness is not TaskReadiness.UNREADY:
         return False
     node = record.node.observed if record.node else None
-    deadline = find_readiness_deadline(record.task, record.status, node, policy, failures_count_from, view.now)
+    counted_from = _find_start_of_count(record, failures_count_from)
+    deadline = find_readiness_deadline(record.task, record.status, node, policy, counted_from, view.now)
     view.schedule_reconcile(deadline)
     return view.now >= deadline
+
+
+def _find_start_of_count(record: TaskRecord, failures_count_from: float) -> float:
+    """Return from when a task's time counts. It gets all of it again when its node returns."""
+    return max(failures_count_from, record.node.node.status_since) if record.node else failures_count_from
 
 
 def is_stuck_since_creation(view: ClusterView, record: TaskRecord, policy: RolloutPolicy) -> bool:

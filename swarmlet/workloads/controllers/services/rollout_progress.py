@@ -32,7 +32,7 @@ from swarmlet.model.observed import ObservedState
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy, compute_max_surge
-from swarmlet.model.spec import CrashLoopAction
+from swarmlet.model.spec import CrashLoopAction, ServiceMode
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.admission import AdmissionError, Initiator
 from swarmlet.workloads.controllers.changes.clock_skew import task_changed_at
@@ -326,6 +326,10 @@ class RolloutProgress(Struct):
         if not self._can_fail:
             return
 
+        if self._excludes_all_nodes(slots):
+            self._fail("no node matches its placement, so all its tasks would stop")
+            return
+
         new_statuses = [slot.new_task.status for slot in slots if slot.new_task is not None]
         if any(status is not None and status.is_engine_damaged for status in new_statuses):
             self._wait_for_repair()
@@ -346,6 +350,14 @@ class RolloutProgress(Struct):
         verdict = self._canary_verdict()
         if verdict.has_failed:
             self._fail(verdict.blocking_reason)
+
+    def _excludes_all_nodes(self, slots: Collection[ReplicaSlot]) -> bool:
+        """Return whether a global service has old tasks, but no node that its new placement allows."""
+        spec = self.service.value.spec
+        if spec.mode is not ServiceMode.GLOBAL or self.desired_replicas or self._rollback_target() is None:
+            return False
+        nodes = [slot.best_task.task.node for slot in slots if slot.outdated]
+        return any(self.view.eligibility.ineligibility_reason(spec, node) for node in nodes)
 
     def _list_failures(self, slots: Collection[ReplicaSlot]) -> list[_TaskFailure]:
         """Return the tasks of the new revision that count as failed, each with the reason."""
@@ -397,6 +409,9 @@ class RolloutProgress(Struct):
             self.view.schedule_reconcile(grace_ends_at)
             if self.view.now >= grace_ends_at:
                 return "has exited, while the task that it should replace is still serving"
+        # If that task has stopped first, nothing serves by now, and the rollout would count as done.
+        if new_task.succeeded and not slot.outdated and self._has_stopped_a_server():
+            return "has exited, but the task that it replaces was still running"
 
         # `early_crashes` counts crashes in the observation window, the period in which a node watches a new task.
         status = new_task.status
@@ -404,6 +419,19 @@ class RolloutProgress(Struct):
             with_status = "" if status.exit_code is None else f" with status {status.exit_code}"
             return f"exited{with_status} within its observation window"
         return rollout_failure_reason(self.view, new_task, declared_policy, self.rollout.failures_count_from)
+
+    def _has_stopped_a_server(self) -> bool:
+        """Return whether this update has stopped a task of the last healthy revision that had not ended by itself."""
+        service = self.service.value
+        target = self._rollback_target()
+        if target is None or self.rollout.rollback or is_init_service(service.spec):
+            return False
+        for record in self.view.tasks_of(service.id):
+            task = record.task
+            was_replaced = task.revision == target.revision and task.stopped_at >= self.rollout.started_at
+            if was_replaced and task.final_exit_code is None:
+                return True
+        return False
 
     def _is_single_crash_a_failure(self, record: TaskRecord) -> bool:
         """Return whether one crash during the task's observation window is enough to count the task as failed.
@@ -466,6 +494,8 @@ class RolloutProgress(Struct):
         last_progress_at = max(self.rollout.started_at, self.rollout.failures_count_from, self.rollout.step_reached_at)
         for record in tasks:
             last_progress_at = max(last_progress_at, record.task.stopped_at, task_changed_at(self.view, record))
+            if record.node is not None:  # a node that reboots gets the whole deadline
+                last_progress_at = max(last_progress_at, record.node.node.status_since)
 
         # The configured wait between two batches is added to the deadline, because it is intended.
         deadline_s = service.spec.rollout.deadline_s
@@ -540,6 +570,13 @@ class RolloutProgress(Struct):
     def mark_done_if_complete(self, slots: Collection[ReplicaSlot], context: RolloutContext) -> None:
         """Mark the rollout as done if every slot (replica) has an available new task, and no old one."""
         available_tasks = rollout.available_new_tasks(self.view, slots, context.policy)
+        # A server that has exited with status 0 has not recovered from the failure that this was.
+        if self.rollout.is_paused_by_failure:
+            template = self.service.value.spec.template
+            has_ports = bool(template.published_ports or template.ingress_ports)
+            exited_ids = {task.id for task in available_tasks if task.succeeded}
+            failed_ids = exited_ids if has_ports else exited_ids & context.failed_task_ids
+            available_tasks = [task for task in available_tasks if task.id not in failed_ids]
 
         # Note how the tasks are doing. `to_transaction` derives from this whether the revision is recorded as healthy.
         crash_looping_tasks = [task for task in available_tasks if task.status and task.status.crash_looping]

@@ -15,6 +15,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome
 from swarmlet.model.service.rollout import FailureAction
+from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import OperationKind
 from swarmlet.workloads.controllers.census import find_current_rollout
@@ -125,15 +126,34 @@ def judge_deployment(inputs: ReconcileInput, deployment: Deployment) -> Outcome:
         elif not isinstance(verdict, Ready):
             open_verdicts[service.spec.name] = verdict
 
-    if any(_is_decisive(inputs, deployment, name, verdict) for name, verdict in open_verdicts.items()):
+    failed_names = [name for name, verdict in open_verdicts.items() if _is_decisive(inputs, deployment, name, verdict)]
+    if failed_names:
         reasons = [f"{name}: {verdict.reason}" for name, verdict in open_verdicts.items()]
-        return Outcome(DeploymentStatus.FAILED, "; ".join(reasons))
+        needs_rollback = any(_calls_for_rollback(state, deployment, name, open_verdicts[name]) for name in failed_names)
+        return Outcome(DeploymentStatus.FAILED, "; ".join(reasons), needs_rollback, has_stalled=True)
     if open_verdicts or conversions:
         waits = {verdict.kind if isinstance(verdict, Waiting) else None for verdict in open_verdicts.values()}
         return Outcome(DeploymentStatus.OBSERVING if waits == {Wait.OBSERVATION} else DeploymentStatus.ROLLING_OUT)
     if stopped_names:
         return Outcome(DeploymentStatus.NOT_STARTED, f"stopped: {', '.join(stopped_names)}")
     return Outcome(DeploymentStatus.HEALTHY)
+
+
+def _calls_for_rollback(state: ClusterState, deployment: Deployment, name: str, verdict: Waiting | Failed) -> bool:
+    """Return whether a service's failure undoes a deployment, which would otherwise leave a mixture of releases."""
+    is_to_blame = name in deployment.changed and name not in deployment.inherited
+    if deployment.is_rollback or not is_to_blame or not isinstance(verdict, Failed):
+        return False
+    if verdict.cause is Cause.PLACEMENT and state.node_pools:
+        return False  # a pool may still buy a machine
+    spec = deployment.services[name]
+    if spec.job is not None:
+        return any(_requires(other, name) for other in deployment.services.values())
+    return spec.rollout.update.failure_action is FailureAction.ROLLBACK
+
+
+def _requires(spec: ServiceSpec, name: str) -> bool:
+    return name in spec.depends_on and name not in spec.optional_dependencies
 
 
 def _is_decisive(inputs: ReconcileInput, deployment: Deployment, name: str, verdict: Waiting | Failed) -> bool:
@@ -195,7 +215,7 @@ def _find_failure(state: ClusterState, deployment: Deployment, service: Service)
     # The failed run rolls the stack back only if another service requires it.
     is_required = False
     for spec in deployment.services.values():
-        if name not in spec.depends_on or name in spec.optional_dependencies:
+        if not _requires(spec, name):
             continue
         if spec.name in deployment.changed:
             # The deploy has also changed this dependent service. Its rollout will fail because of the failed run, and
