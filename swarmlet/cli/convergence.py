@@ -76,6 +76,7 @@ def wait_converged(
             if removed := sorted(expected_revisions.keys() - {service.id for service in services}):
                 raise RolloutEnded(f"{removed[0]} was removed by a rollback or by another deployment")
             for service in services:
+                _require_verdict(service)
                 _check_rollout_continues(service, expected_revisions.setdefault(service.id, service.revision))
             verdicts = {service.convergence.verdict for service in services}
             if verdicts <= {Convergence.READY}:
@@ -111,6 +112,13 @@ def is_move_stalled(
             raise
         return False
     return progress.stalled_s >= STALL_TIMEOUT_S + allowed_quiet_s + grace_s
+
+
+def _require_verdict(service: ServiceView) -> None:
+    """Raise `NotConverged` if the agent has not judged the service, since the wait would never end."""
+    if "convergence" not in service.model_fields_set:
+        cause = "the change is committed, but cannot be followed, because the agent is older than this CLI"
+        raise NotConverged(cause, "run 'swarmlet cluster upgrade'")
 
 
 def _check_rollout_continues(service: ServiceView, requested: str) -> None:

@@ -27,9 +27,13 @@ def loaded_by(*arguments: str) -> tuple[set[str], subprocess.CompletedProcess[st
 
 
 def test_the_agent_loads_no_other_command_and_no_compose_parser(tmp_path: Path) -> None:
-    loaded, done = loaded_by("agent", "--config", str(tmp_path / "none.toml"))
+    # The file is valid, so the agent is imported. It then exits, because the address is not this host's.
+    config = tmp_path / "node.toml"
+    config.write_text(f'name = "n"\naddress = "192.0.2.1:8421"\ndata_dir = "{tmp_path}/data"\nbootstrap = true\n')
 
-    assert done.returncode == 2 and "none.toml" in done.stderr
+    loaded, done = loaded_by("agent", "--config", str(config))
+
+    assert done.returncode == 2 and "node.toml" in done.stderr
     assert "swarmlet.main.agent_process" in loaded
     assert loaded & COMMANDS == {MODULES["agent"]}
     assert not loaded & {

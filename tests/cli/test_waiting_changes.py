@@ -80,6 +80,13 @@ def test_a_revision_that_is_rolled_back_fails_the_command_with_its_reason(
         wait(desired)
 
 
+def test_agent_that_gives_no_verdict_is_not_awaited_forever() -> None:
+    older_view = ServiceView.model_validate(a_service(ServiceState.HEALTHY).model_dump(exclude={"convergence"}))
+
+    with pytest.raises(NotConverged, match=r"older than this CLI.*swarmlet cluster upgrade"):
+        wait_converged(lambda: older_view, 0.1, ProgressPrinter())
+
+
 def test_failure_ends_the_command_with_the_reason_of_the_judge(agent: OneStack) -> None:
     failure = ConvergenceView(verdict=Convergence.FAILED, reason="0 of 3 new tasks ready, exits at once")
     agent.services = [a_service(ServiceState.FAILING).model_copy(update={"convergence": failure})]

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from swarmlet.api.schema import Listing, WriteReply
-from swarmlet.api.schema.services import ServiceState, ServiceView, TaskView
+from swarmlet.api.schema.services import Convergence, ConvergenceView, ServiceState, ServiceView, TaskView
 from swarmlet.cli import convergence, waiting
 from swarmlet.cli.convergence import wait_removed, wait_scaled_down
 from swarmlet.cli.output import ProgressPrinter
@@ -18,7 +18,7 @@ from tests.cli.cli_builders import JsonServer, a_task, cli_pointed_at
 
 SCALED = ServiceView(
     id="shop.web", stack="shop", name="web", image="web:1", mode="replicated", desired=0, ready=0, outdated=0,
-    revision="r", ports=[], state=ServiceState.HEALTHY,
+    revision="r", ports=[], state=ServiceState.HEALTHY, convergence=ConvergenceView(verdict=Convergence.READY),
 )  # fmt: skip
 
 
