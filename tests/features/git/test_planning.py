@@ -183,13 +183,18 @@ def test_a_failed_build_is_in_the_history_with_its_message() -> None:
     assert (deployment.status, deployment.reason, deployment.message) == (Status.FAILED, "invalid", "Fix it")
 
 
-@pytest.mark.parametrize("status", [Status.HELD, Status.SUPERSEDED, Status.ROLLED_BACK])
-def test_inputs_are_compared_only_with_those_that_run(status: Status) -> None:
+@pytest.mark.parametrize(
+    "statuses",
+    [[Status.HELD], [Status.SUPERSEDED], [Status.ROLLING_OUT, Status.ROLLING_BACK, Status.ROLLED_BACK]],
+    ids=lambda statuses: statuses[-1],
+)
+def test_inputs_are_compared_only_with_those_that_run(statuses: list[Status]) -> None:
     followed = Followed()
     followed.succeed(A)
     assert followed.start(B).fingerprint == "inputs"
     followed.judge(2, Status.QUEUED)
-    followed.judge(2, status)
+    for status in statuses:
+        followed.judge(2, status)
 
     assert followed.start(C).fingerprint == ""
 

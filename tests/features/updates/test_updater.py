@@ -155,6 +155,7 @@ async def test_stacks_go_one_at_a_time_and_a_held_one_stops_no_other(leader: Lea
 
     await leader.run()
     assert (len(leader.list_updates()), len(leader.list_updates("wiki"))) == (1, 0)
+    await leader.end(DeploymentStatus.QUEUED)  # its rehearsal has passed
     await leader.end(DeploymentStatus.HELD)
     await leader.run()
 

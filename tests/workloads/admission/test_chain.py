@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.observed import Liveness
 from swarmlet.model.revisions import RolloutState
@@ -119,10 +120,27 @@ def test_rejected_autoscaling_is_recorded_once(monkeypatch: pytest.MonkeyPatch) 
     assert cluster.replicas > 1
 
 
+def test_rejected_automatic_rollback_fails_the_deployment_with_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = two_versions(a_stack(a_service()))
+    cluster.bad_images.add("web:2")
+    cluster.deploy(a_stack(a_service(template=a_template("2"))))
+    cluster.settle()
+    monkeypatch.setattr(chain, "POLICIES", (frozen,))
+
+    cluster.now += AS_USUAL.deadline_s
+    cluster.settle()
+
+    deployment = cluster.state.deployments["web"][2].value
+    assert deployment.status is DeploymentStatus.FAILED
+    assert deployment.notes[0].startswith("it cannot be rolled back to deployment 1: nothing is changed today")
+    assert cluster.state.rollouts[APP].value.state is RolloutState.PAUSED
+
+
 def test_rejected_automatic_rollback_pauses_the_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = two_versions(a_stack(a_service()))
     cluster.bad_images.add("web:2")
     cluster.deploy(a_stack(a_service(template=a_template("2"))))
+    cluster.forget_earlier_deployments()
     cluster.settle()
     monkeypatch.setattr(chain, "POLICIES", (frozen,))
 

@@ -83,12 +83,26 @@ def test_previous_port_stays_reserved_for_rollback_until_the_rollout_ends() -> N
     assert cluster.state.services[APP].value.spec.template.ports[0].published == 80, "it went back by itself"
 
 
+def test_the_rollback_of_a_stack_returns_a_port_that_its_deploy_gave_to_another_service() -> None:
+    cluster = a_cluster(publishing(80))
+    cluster.bad_images.add("web:2")
+    app = a_service(template=a_template("2", ports=[81]), rollout=GOES_BACK)
+    cluster.deploy(a_stack(app, a_service("db", template=a_template(ports=[80]))))
+    cluster.settle()
+    cluster.now += 60
+    cluster.settle()
+
+    assert list(cluster.state.services) == [APP]
+    assert cluster.state.services[APP].value.spec.template.ports[0].published == 80
+
+
 def test_rejected_automatic_rollback_pauses_the_rollout_with_a_reason() -> None:
     """The same deploy gave the port to another service of the stack."""
     cluster = a_cluster(publishing(80))
     cluster.bad_images.add("web:2")
     app = a_service(template=a_template("2", ports=[81]), rollout=GOES_BACK)
     cluster.deploy(a_stack(app, a_service("db", template=a_template(ports=[80]))))
+    cluster.forget_earlier_deployments()
     cluster.settle()
     cluster.now += 60
     cluster.settle()
