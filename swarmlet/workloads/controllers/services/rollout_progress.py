@@ -42,6 +42,7 @@ from swarmlet.workloads.controllers.convergence import (
     describe_task_failure,
     is_undone_by_deployment,
     list_running_dependencies,
+    sum_declared_waits_s,
 )
 from swarmlet.workloads.controllers.services import kept_containers, login_changes, revision_history, rollout
 from swarmlet.workloads.controllers.services.canary_analysis import CanaryAnalysisRun, CanaryVerdict
@@ -350,6 +351,34 @@ class RolloutProgress(Struct):
         verdict = self._canary_verdict()
         if verdict.has_failed:
             self._fail(verdict.blocking_reason)
+        elif reason := self._describe_unsteady_canary(slots):
+            self._fail(reason)
+
+    def _describe_unsteady_canary(self, slots: Collection[ReplicaSlot]) -> str:
+        """Describe a canary task that has kept restarting its step's hold time; empty if there is none."""
+        spec = self.service.value.spec
+        canary = spec.rollout.canary
+        if canary is None or self.rollout.rollback or self.rollout.step >= len(canary.steps):
+            return ""
+        # A step that waits for a person or for requests may be of any age, so its age proves nothing.
+        if canary.hold_s is None or canary.analysis is not None:
+            return ""
+
+        new_tasks = [slot.new_task for slot in slots if slot.new_task is not None]
+        counted_from = max(self.rollout.started_at, self.rollout.failures_count_from)
+        for record in new_tasks:
+            if record.status is None or record.status.never_ready or record.node is None:
+                return ""  # the step is still starting, and each task has its own deadline for that
+            counted_from = max(counted_from, record.task.created_at + record.status.pull_s)
+            counted_from = max(counted_from, record.node.node.status_since)
+
+        # The step would have ended by then, had its tasks stayed ready for one hold time.
+        overdue_at = counted_from + spec.rollout.deadline_s + sum_declared_waits_s(spec)
+        for record in new_tasks:
+            if task_changed_at(self.view, record) > overdue_at:
+                node_name = self.view.node_name(record.task.node)
+                return f"{node_name}: task {record.id} does not stay ready for the canary's hold of {canary.hold_s:g} s"
+        return ""
 
     def _excludes_all_nodes(self, slots: Collection[ReplicaSlot]) -> bool:
         """Return whether a global service has old tasks, but no node that its new placement allows."""

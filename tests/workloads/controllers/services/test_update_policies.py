@@ -414,6 +414,25 @@ def test_briefly_ready_canary_is_not_promoted() -> None:
     assert images(cluster) == ["web:2"] * 4
 
 
+@pytest.mark.parametrize(("lapses", "image"), [(range(1, 61), "web:1"), ([4], "web:2"), ([4, 8], "web:2")])
+def test_a_canary_fails_only_if_it_keeps_restarting_its_hold(lapses: range | list[int], image: str) -> None:
+    """`lapses` are the minutes in which it is briefly unready."""
+    policy = RolloutPolicy(canary=Canary(steps=(25,), hold_s=300))
+    cluster = a_cluster(4, policy)
+    deploy(cluster, "2", 4, policy)
+    cluster.settle()
+    (canary,) = (task for task in cluster.ready() if task.template.image == "web:2")
+
+    for minute in range(1, 61):
+        cluster.now += 60
+        if minute in lapses and canary in cluster.ready():
+            cluster.publish(canary, Phase.RUNNING, Health.UNHEALTHY)
+            cluster.publish(canary, Phase.RUNNING, Health.HEALTHY)
+        cluster.settle()
+
+    assert images(cluster) == [image] * 4
+
+
 def test_manually_held_canary_continues_when_resumed() -> None:
     policy = RolloutPolicy(canary=Canary(steps=(10,)))
     cluster = a_cluster(4, policy)
