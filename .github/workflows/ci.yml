@@ -25,4 +25,8 @@ jobs:
         with: {persist-credentials: false, fetch-depth: 0} # the upgrade tests run earlier commits
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with: {micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none}
+      - name: Install Python 3.15 and Node.js 26
+        run: |
+          micromamba create --yes --prefix /opt/languages --channel conda-forge python=3.15 pip nodejs=26
+          ln --symbolic /opt/languages/bin/python3.15 /opt/languages/bin/node /opt/languages/bin/npm /usr/local/bin
       - run: git config --system --add safe.directory "$PWD" && .ci/run

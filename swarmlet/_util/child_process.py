@@ -15,6 +15,8 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from subprocess import DEVNULL, PIPE
 from typing import Any
 
+from swarmlet._util.syscalls import pidfd_open
+
 KILL_TIMEOUT_S = 10.0
 """How long to wait for a killed child, which may be stuck in the kernel, as on a hung mount."""
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -57,7 +59,7 @@ class ChildProcess:
             loop = asyncio.get_running_loop()
             exited = asyncio.Event()
             # A pidfd becomes readable when its process exits.
-            pidfd = os.pidfd_open(self.pid)
+            pidfd = pidfd_open(self.pid)
             try:
                 loop.add_reader(pidfd, exited.set)
                 await exited.wait()

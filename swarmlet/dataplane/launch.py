@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 import swarmlet
+from swarmlet._util.syscalls import memfd_create
 from swarmlet.dataplane.host.privileges import can_read_installation
 from swarmlet.dataplane.protocol.messages import StartupState
 
@@ -50,7 +51,7 @@ def launch_process(
     argv: Sequence[str], env: Mapping[str, str], start: StartupState, output: Path, inherited: Collection[int] = ()
 ) -> subprocess.Popen[bytes]:
     """Start a data plane process with `start` on its stdin. Raises `OSError`."""
-    start_fd = os.memfd_create("start")
+    start_fd = memfd_create("start")
     try:
         with open(start_fd, "wb", closefd=False) as file:
             file.write(start.pack())

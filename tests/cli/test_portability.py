@@ -1,4 +1,4 @@
-"""The CLI on macOS, simulated by removing what only Linux has, and on an interpreter that cannot run the agent."""
+"""The CLI on macOS, simulated by removing what only Linux has."""
 
 import os
 import re
@@ -31,6 +31,8 @@ for module, names in {LINUX_ONLY}.items():
         vars(__import__(module)).pop(name, None)
 sys.modules["pyroute2"] = None
 sys.platform = "darwin"
+import swarmlet._util.syscalls
+swarmlet._util.syscalls._libc = None
 """
 RUN = "from swarmlet.main.entry import main; main()"
 PACKAGE = Path(swarmlet.__file__).parent
@@ -96,10 +98,3 @@ def test_host_command_on_macos_fails_in_one_line(command: str) -> None:
     done = run_python(AS_ON_MACOS + RUN, *command.split())
 
     assert (done.returncode, done.stderr) == (1, "swarmlet: this command manages a Linux host: run it on that host\n")
-
-
-def test_agent_names_what_its_python_lacks_in_one_line() -> None:
-    done = run_python(f"import os; del os.memfd_create; {RUN}", "agent", "--config", "absent.toml")
-
-    (line,) = done.stderr.splitlines()
-    assert "built without os.memfd_create: install swarmlet on the distribution's Python" in line

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 OTHER_RELEASE = "bookworm" if platform.freedesktop_os_release().get("VERSION_CODENAME") == "trixie" else "trixie"
-OTHER_PYTHONS = ("3.12", "3.14")
-"""Those of Ubuntu 24.04 and 26.04."""
+OTHER_PYTHONS = ("3.11", "3.12", "3.14")
+"""Those of Debian 12, Ubuntu 24.04 and Ubuntu 26.04. Debian 13 runs as the other release."""
 
 RELEASE_PATHS = (
     "tests/node",

@@ -23,6 +23,7 @@ from lab.bridge import within
 from lab.cluster import Agent, ApiFailure, Cluster, eventually, unix_connection
 from lab.hosts import NamespaceHost
 from lab.programs.echo import RECORD
+from swarmlet._util.syscalls import pidfd_open
 
 PROGRAMS = Path(__file__).with_name("programs")
 HOST_FOLDERS = [folder for folder in ("/usr", "/lib", "/lib64") if Path(folder).exists()]
@@ -85,8 +86,8 @@ class Container(NamedTuple):
 
     def kill(self) -> None:
         """Send SIGKILL, bypassing the engine, and wait for the process to exit."""
-        with _until_ended(self.pid) as process:
-            signal.pidfd_send_signal(process, signal.SIGKILL)
+        with _until_ended(pid := self.pid):
+            os.kill(pid, signal.SIGKILL)
 
     def stop(self) -> float:
         """Kill the container through the engine, and return the wall-clock time of its exit.
@@ -178,11 +179,11 @@ def _ask_engine(agent: Agent, path: str, method: str = "GET") -> Any:
 
 
 @contextmanager
-def _until_ended(pid: int) -> Iterator[int]:
-    """Yield a pidfd, and wait for the process to exit after the block."""
-    process = os.pidfd_open(pid)
+def _until_ended(pid: int) -> Iterator[None]:
+    """Wait for a process to exit after the block."""
+    process = pidfd_open(pid)
     try:
-        yield process
+        yield
         ended = select.poll()
         ended.register(process, select.POLLIN)
         if not ended.poll(ENGINE_TIMEOUT_S * 1000):

@@ -11,6 +11,7 @@ import ssl
 from base64 import b64encode
 from typing import NamedTuple
 
+from swarmlet._util.syscalls import memfd_create
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer, PeerRejection
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
@@ -182,7 +183,7 @@ def _context(protocol: int, chain_pem: bytes, trusted_pem: bytes) -> ssl.SSLCont
 
 def load_chain_from_memory(context: ssl.SSLContext, chain_pem: bytes) -> None:
     """Load a PEM chain and key into an SSL context. `ssl` only reads files, so a memfd keeps the key off the disk."""
-    descriptor = os.memfd_create("leaf")
+    descriptor = memfd_create("leaf")
     try:
         os.write(descriptor, chain_pem)
         context.load_cert_chain(f"/proc/self/fd/{descriptor}")

@@ -24,6 +24,8 @@ from swarmlet.model.ids import NO_ADDRESS, Address
 RPC_DEAD_PEER_TIMEOUT_S = 3
 UNANSWERED_MAX_S = 10
 """How long a peer may leave TCP keepalives or retransmissions unacknowledged on a relay connection."""
+TCP_NOTSENT_LOWAT = 25
+"""From linux/tcp.h. Interpreters that were built against an old C library lack it."""
 TCP_INFO = struct.Struct("=Bx2B4x48xI")
 """Fields of `struct tcp_info` (linux/tcp.h): tcpi_state, tcpi_retransmits, tcpi_probes, tcpi_last_ack_recv."""
 MIN_RTT = struct.Struct("=148xI")
@@ -95,7 +97,7 @@ def limit_unsent_bytes(connected: HasDescriptor, bytes_min: int) -> None:
     with borrow_socket(connected) as connection:
         tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, CONGESTION_WINDOW.size)
         segment_bytes, segments = CONGESTION_WINDOW.unpack(tcp_info)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, max(segments * segment_bytes, bytes_min))
+        connection.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, max(segments * segment_bytes, bytes_min))
 
 
 def is_connection_lost(connected: HasDescriptor | None, unanswered_max_s: float = UNANSWERED_MAX_S) -> bool:

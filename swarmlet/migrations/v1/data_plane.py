@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import msgpack
 import structlog
 
+from swarmlet._util.syscalls import memfd_create
 from swarmlet.dataplane.launch import build_command_line, build_environment, prepare_handover
 from swarmlet.dataplane.protocol.messages import (
     SOCKET_NAME,
@@ -198,7 +199,7 @@ def _convert_open_ports(ports: Row) -> Row:
 def _become_successor(data_dir: Path) -> None:
     """Execute the present data plane with the converted state as its input. It inherits the listeners."""
     start = convert_startup_state(sys.stdin.buffer.read())
-    with os.fdopen(os.memfd_create("start"), "w+b") as file:
+    with os.fdopen(memfd_create("start"), "w+b") as file:
         file.write(start.pack())
         file.seek(0)
         os.dup2(file.fileno(), sys.stdin.fileno())

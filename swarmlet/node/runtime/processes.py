@@ -19,6 +19,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from swarmlet._util.syscalls import pidfd_open
+
 EXEC_TAG_VARIABLE = "SWARMLET_EXEC"
 SCANS_MAX = 10
 """Each scan finds the processes that were started while earlier ones were being killed."""
@@ -165,7 +167,7 @@ class ProcessExitWatcher:
         if name in self._pidfds:
             return False
         try:
-            fd = os.pidfd_open(pid)
+            fd = pidfd_open(pid)
         except OSError:
             return False
         self._pidfds[name] = fd

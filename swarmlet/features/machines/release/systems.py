@@ -40,7 +40,9 @@ SYSTEMS = (
     System("ubuntu", "24.04", "3.12"),
     System("ubuntu", "26.04", "3.14"),
 )
-TARGETS = tuple(Target(system.python, architecture) for system, architecture in product(SYSTEMS, ARCHITECTURES))
+PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
+"""The versions that releases can be built for: those of `SYSTEMS`, and the latest one for other distributions."""
+TARGETS = tuple(Target(python, architecture) for python, architecture in product(PYTHONS, ARCHITECTURES))
 
 
 class UnsupportedSystem(SwarmletError):
@@ -78,7 +80,6 @@ def _select_python(os_release: str, python: str | None) -> str:
             f"the operating system {name} is not supported: use one of {', '.join(map(str, SYSTEMS))}, "
             "or install Podman and Python yourself and pass --allow-unsupported-os"
         )
-    versions = sorted(system.python for system in SYSTEMS)
-    if python not in versions:
-        raise UnsupportedSystem(f"/usr/bin/python3 is {python or 'missing'}: install one of {', '.join(versions)}")
+    if python not in PYTHONS:
+        raise UnsupportedSystem(f"/usr/bin/python3 is {python or 'missing'}: install one of {', '.join(PYTHONS)}")
     return python

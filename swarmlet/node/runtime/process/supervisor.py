@@ -2,7 +2,7 @@
 
 Usage: `python -I -S -E supervisor.py FOLDER RUN UID GID WORKING_DIR PORTS LOG_BYTES_MAX LEASE COMMAND…`, with the
 task's environment. UID and GID are `-` to keep the current ones. LEASE is `-` or an exclusive task's lease file. It
-imports only small standard modules and nothing from swarmlet (13 ms to start, under 3 MB of private memory).
+imports only small standard modules and nothing from swarmlet, since each task has one.
 
 - It detaches first, then writes `ok` or an error message to stdout and closes it.
 - `run` and `exit` in FOLDER are replaced atomically.
@@ -12,6 +12,7 @@ imports only small standard modules and nothing from swarmlet (13 ms to start, u
   supervisor.
 """
 
+import ctypes
 import os
 import select
 import signal
@@ -27,6 +28,8 @@ LEASE_POLL_MS = 250
 LEASE_EXPIRED_EXIT_CODE = 75
 """Must match `swarmlet.node.runtime.interface`."""
 PR_SET_PDEATHSIG = 1
+SYS_PIDFD_OPEN = 434
+"""As in `swarmlet._util.syscalls`."""
 
 
 def main(arguments: list[str]) -> None:
@@ -150,7 +153,7 @@ def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog"
     """Copy the task's output to its log until it exits or loses its lease, and return its exit code."""
     timeout_ms = None if lease_file == NO_LEASE else LEASE_POLL_MS
     partial_lines = dict.fromkeys(streams, b"")
-    exit_fd = os.pidfd_open(pid)
+    exit_fd = open_pidfd(pid)
     poll = select.poll()
     for fd in (*streams, exit_fd):
         poll.register(fd, select.POLLIN)
@@ -200,10 +203,16 @@ def read_file(path: str) -> str:
         return opened.read()
 
 
+def open_pidfd(pid: int) -> int:
+    """Return a descriptor that becomes readable when a process exits."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (SYS_PIDFD_OPEN, pid, 0)))
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+
 def die_with_parent() -> None:
     """Have the kernel kill this process when its parent exits."""
-    import ctypes
-
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 

@@ -190,4 +190,5 @@ def test_unsupported_system_is_named(os_release: str, machine: str, named: str) 
 
 def test_only_an_unsupported_system_gets_the_target_of_its_own_python() -> None:
     assert detect_target("ID=fedora", "aarch64", python="3.14") == Target("3.14", "arm64")
+    assert detect_target("ID=fedora", "x86_64", python="3.15") == Target("3.15", "amd64")
     assert detect_target("ID=debian\nVERSION_ID=12", "x86_64", python="3.14") == Target("3.11", "amd64")
