@@ -42,6 +42,7 @@ MERGE_KEY = "<<"
 SYNTAX_ERROR_LAG_LINES = 5
 
 _YAML_TAG = "tag:yaml.org,2002:"
+_TOO_DEEP = f"nested deeper than {DEPTH_MAX} levels, write it flatter"
 _PLAIN_TAGS = frozenset(_YAML_TAG + name for name in ("int", "float", "bool", "null", "merge"))
 _STRING_TAGS = frozenset({"!", _YAML_TAG + "str"})
 _MERGE_TAGS = {tag.value: tag for tag in (MergeTag.RESET, MergeTag.OVERRIDE)}
@@ -105,7 +106,7 @@ class _TreeBuilder:
     def _build_node(self, event: yaml.Event, depth: int) -> Node:
         """Build the node that starts with `event`, consuming the events of its children."""
         if depth > DEPTH_MAX:
-            raise self._error_at(event, f"nested deeper than {DEPTH_MAX} levels, write it flatter")
+            raise self._error_at(event, _TOO_DEEP)
         # The expander would refuse these too, but only after the whole file has been built. Keys are counted as well.
         self._node_count += 1
         if self._node_count > 2 * NODES_MAX:
@@ -232,6 +233,8 @@ def _locate_forbidden_character(text: str, filename: str) -> SourceLocation:
 def _syntax_message(error: yaml.MarkedYAMLError) -> str:
     """Turn a PyYAML syntax error into a message with the most likely fix."""
     problem = " ".join((error.problem or "cannot be read").split())
+    if "nesting depth" in problem:  # libyaml reads ahead, and so reaches its own limit first
+        return _TOO_DEEP
     remedy = "check the indentation, the colons and the quotes here and just above"
     has_bad_first_character = "\\t" in problem or "tab" in problem or "cannot start any" in problem
     if "token" in problem and has_bad_first_character:

@@ -85,7 +85,7 @@ async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
         _check_capacity(RECEIVERS, len(receivers.keys() - {name}), RECEIVERS_MAX)
         # The transaction for the data key must commit together with the address that the key encrypts.
         data_key_transaction, encrypt = call.agent.vault.prepare_encryption(state)
-        fields = dict(request, address=encrypt(encode(address)))
+        fields: dict[str, Any] = dict(request, address=encrypt(encode(address)))
         receiver = AlertReceiver(name=name, kind=address.kind, server=address.server, **fields)
         change = transaction.build_write(receiver, receivers.get(name), f"alerts go to {name} at {address.server}")
         delivery_resets = _clear_failed_deliveries(state, name)

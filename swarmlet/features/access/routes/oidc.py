@@ -90,9 +90,8 @@ def _update_mapping(state: ClusterState, name: str, mapping: ClaimMapping | None
         reason = f"mapping {name} is removed"
     else:
         raise _refused("unknown-mapping", f"mapping {name!r} not found: see 'swarmlet auth oidc inspect'")
-    return transaction.build_write(
-        OidcProvider(**dict(before.value, mappings=tuple(mappings.values()))), before, reason
-    )
+    provider = OidcProvider.model_validate(dict(before.value, mappings=tuple(mappings.values())))
+    return transaction.build_write(provider, before, reason)
 
 
 def _require_provider(state: ClusterState) -> Versioned[OidcProvider]:

@@ -113,10 +113,9 @@ def find_unsent_results(state: ClusterState, unix_now: float) -> dict[str, Activ
 
 def find_silence(state: ClusterState, incident: Incident, unix_now: float) -> str:
     """Return the id of a silence that covers the incident, or an empty string."""
-    silence_id: str
     for silence_id, stored in state.tables[SILENCES].objects.items():
         if stored.value.suppresses(incident, unix_now):
-            return silence_id
+            return str(silence_id)
     return ""
 
 

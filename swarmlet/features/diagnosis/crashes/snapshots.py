@@ -266,7 +266,8 @@ class TaskSnapshotCollector:
             listening_ports=history.listening_ports,
             lines=self._redacted_lines(redact),
             lookups=tuple(
-                DnsLookup(**fields | {"name": redact(fields["name"], is_lower_case=True)}) for fields in lookups
+                DnsLookup.model_validate(fields | {"name": redact(fields["name"], is_lower_case=True)})
+                for fields in lookups
             ),
             refused=tuple(RefusedConnection(**fields) for fields in refused),
             probes=history.probe_results(redact),

@@ -166,7 +166,7 @@ def _has_record(server: str, record: Mapping[str, str]) -> bool | None:
 def _load_provider(options: Mapping[str, str]) -> tuple[Any, dict[str, Any]]:
     """Return the provider's class and its default options, after checking the names of the provider and options."""
     name = options["provider"]
-    providers = sorted(find_providers().keys() - set(UNSUPPORTED_PROVIDERS))
+    providers = sorted(set(find_providers()) - set(UNSUPPORTED_PROVIDERS))
     if name not in providers:
         similar_names = get_close_matches(name, providers, n=1)
         hint = f"did you mean {similar_names[0]}?" if similar_names else "see the ingress guide"

@@ -174,6 +174,7 @@ class RolloutLife(InterruptedLeaders):
         cluster = self.cluster
         before, with_new, had_new = serving_slots(cluster), new_slots(cluster.running(), cluster), self.had_new()
         stopping, running = self.stopping(), {task.id for task in cluster.running()}
+        revision = cluster.state.services[APP].value.revision
         outcome = cluster.reconcile()
         spec, rollout = spec_of(cluster), rollout_of(cluster)
         expected = spec.replicas
@@ -193,7 +194,8 @@ class RolloutLife(InterruptedLeaders):
         limit = expected + compute_max_surge(spec.rollout, expected, is_rollback=rollout.rollback)
         if any(node.value.drain for node in cluster.state.nodes.values()):
             limit += spec.rollout.effective_update_policy(rollout.rollback).max_parallel_updates(expected)
-        going_back = any(transaction.reason.endswith("is rolled back") for transaction in outcome.transactions)
+        # A rollback, of the service or of its stack, changes the spec. Only the next pass can adapt the tasks to it.
+        going_back = cluster.state.services[APP].value.revision != revision
         assert going_back or len(counted) <= limit
         assert len({task.slot for task in counted}) <= expected or going_back
         return bool(outcome.transactions)
