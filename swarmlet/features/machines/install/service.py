@@ -8,6 +8,7 @@ import os
 import re
 import subprocess
 import sys
+from functools import partial
 from importlib.resources import files
 from pathlib import Path
 from typing import NamedTuple
@@ -37,10 +38,15 @@ class StartedAgent(NamedTuple):
 
     log: str
     """The log file path, or the command that shows the log."""
-    pid: int | None = None
+    process: subprocess.Popen[bytes] | None = None
     """Set only for a detached process."""
     scope: tuple[str, ...] = ()
     """`("--user",)` for a user's systemd service, otherwise empty."""
+
+    @property
+    def pid(self) -> int | None:
+        """The id of a detached process."""
+        return self.process.pid if self.process else None
 
     def read_cpu_time_s(self) -> float:
         """Return the CPU time that the agent's current process has used, or 0 if there is none."""
@@ -57,10 +63,7 @@ class StartedAgent(NamedTuple):
 
     def has_exited(self) -> bool:
         """Return whether the detached agent process has exited."""
-        if self.pid is None:
-            return False
-        exited_pid, _ = os.waitpid(self.pid, os.WNOHANG)
-        return exited_pid != 0
+        return self.process is not None and self.process.poll() is not None
 
 
 def start_agent(config: Config) -> StartedAgent:
@@ -145,9 +148,6 @@ def _run_setup_command(argv: list[str]) -> None:
 
 def _start_detached(argv: list[str], log: Path) -> StartedAgent:
     """Start the agent in its own session, with no input, and with stdout and stderr appended to `log`."""
-    streams = [
-        (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-        (os.POSIX_SPAWN_OPEN, 1, str(log), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),
-        (os.POSIX_SPAWN_DUP2, 1, 2),
-    ]
-    return StartedAgent(str(log), os.posix_spawn(argv[0], argv, os.environ, file_actions=streams, setsid=True))
+    with open(log, "ab", opener=partial(os.open, mode=0o600)) as output:
+        process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True)
+    return StartedAgent(str(log), process)
