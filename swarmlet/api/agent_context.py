@@ -27,6 +27,7 @@ from swarmlet.node.config.live import LiveConfig
 from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission import HTTP_PORTS, AdmissionContext
 from swarmlet.workloads.controllers import ReconcileInput, census
+from swarmlet.workloads.controllers.convergence import Judge
 from swarmlet.workloads.controllers.nodes.eligibility import NodeEligibility
 from swarmlet.workloads.controllers.nodes.feature_level import outdated_node_names
 from swarmlet.workloads.controllers.view.volumes import VolumeRelations
@@ -99,6 +100,11 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
             clock_jumped_at=self.clock_jumped_at,
             leader=self.leader,
         )
+
+    @cached_property
+    def judge(self) -> Judge:
+        """The judge that all views of this snapshot share."""
+        return Judge(self.reconcile_input)
 
     def node_name(self, node: NodeId) -> str:
         """Return a node's name, or its id if the name is unknown."""

@@ -39,7 +39,6 @@ from swarmlet.workloads.controllers.convergence import (
     Waiting,
     awaits_resume,
     is_stuck,
-    judge_census,
 )
 from swarmlet.workloads.controllers.services import outage, revision_history
 from swarmlet.workloads.controllers.stacks.diff import FieldChange, diff_service_specs
@@ -114,7 +113,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         per_node=census.placement.per_node if problem else {},
         unplaceable=unplaceable_views(census.placement),
         rollout=None if census.job else rollout_view(snapshot.state, service),
-        convergence=convergence_view(judge_census(inputs, census)),
+        convergence=convergence_view(snapshot.judge.decide_census(census)),
     )
     have_all_tasks_completed = bool(census.current) and not census.unfinished
     view.status = _choose_status_word(view, has_finished=have_all_tasks_completed)

@@ -37,6 +37,7 @@ from swarmlet.workloads.controllers.incremental import IncrementalReconciler
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import commands
 from swarmlet.workloads.controllers.stacks.diff import declared_fields
+from swarmlet.workloads.controllers.stacks.outcomes import judge_deployment
 from tests.compose.compose_builders import parse_error
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, run_pass
 from tests.workloads.largest_specs import GROWTHS, grow_to
@@ -128,6 +129,7 @@ class Trial:
             "egress": lambda: EgressPolicyBuilder(NODE).update(state, observed, table, (80,)),
             "relays": lambda: AllowedRelaySources().derive_relay_restrictions(state),
             "view": lambda: service_view(ClusterSnapshot(state, observed, {}, NODE, inputs.now), service),
+            "verdicts": lambda: judge_deployment(inputs, state.current_deployment(service.stack).value),
             "config": lambda: declared_fields(service.spec, WrittenValues()),
             "volumes": lambda: maintain_volumes(inputs, Decisions()),
             "failovers": lambda: start_failovers(inputs, Decisions()),

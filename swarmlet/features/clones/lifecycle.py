@@ -28,7 +28,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volumes import OperationStep
 from swarmlet.workloads.admission import AdmissionError
-from swarmlet.workloads.controllers.convergence import Failed, Ready, Verdict, judge
+from swarmlet.workloads.controllers.convergence import Failed, Judge, Ready, Verdict
 from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_off_run
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
@@ -70,9 +70,10 @@ def advance_clones(inputs: ReconcileInput) -> Decisions:
 
 def find_unready_service(inputs: ReconcileInput, services: Iterable[Service]) -> UnreadyService | None:
     """Return a service that has failed to start, or else one that is still awaited. None means that all are up."""
+    judge = Judge(inputs)
     awaited = None
     for service in services:
-        verdict = judge(inputs, service)
+        verdict = judge.decide(service)
         if isinstance(verdict, Failed):
             return UnreadyService(service, verdict)
         if not isinstance(verdict, Ready):

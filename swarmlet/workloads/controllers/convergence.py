@@ -1,7 +1,7 @@
 """The judge: decide whether a service has come up, is still awaited, or has failed.
 
 Rollouts, deployments, rehearsals, clones, test restores, reboots and the API all ask here. `judge_task` decides for one
-task, and `judge` for a service.
+task, and `Judge` for a service.
 
 - Verdicts follow from stored times and the nodes' reports. So every node gives the same one, and a new leader begins
   no wait again.
@@ -18,16 +18,16 @@ task, and `judge` for a service.
 failed requests can overrule ready tasks.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import Enum, auto
-from functools import cached_property
+from functools import cache, cached_property, partial
 from math import inf
 
 from msgspec import Struct
 
 from swarmlet.model.databases import identify_image
 from swarmlet.model.deployments import Deployment
-from swarmlet.model.ids import NodeId, ServiceId, service_id
+from swarmlet.model.ids import NodeId, ServiceId, StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, NodeStatus, Service, Task
 from swarmlet.model.observed import Health, Liveness, ObservedNode, Phase, TaskStatus
 from swarmlet.model.revision_links import init_dependencies, is_init_service
@@ -38,7 +38,13 @@ from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import claims_of, list_replicas
 from swarmlet.workloads.admission.volumes import find_volumes_named
-from swarmlet.workloads.controllers.census import Census, find_current_rollout, list_coming_machines, take_census
+from swarmlet.workloads.controllers.census import (
+    Census,
+    build_eligibility,
+    find_current_rollout,
+    list_coming_machines,
+    take_census,
+)
 from swarmlet.workloads.controllers.changes.clock_skew import is_in_future
 from swarmlet.workloads.controllers.dependencies import EXIT_CODE_WAIT_S, job_run_awaited_by_deploy
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -101,17 +107,26 @@ class Failed(Struct, frozen=True):
 Verdict = Ready | Waiting | Failed
 
 
-def judge(inputs: ReconcileInput, service: Service) -> Verdict:
-    """Return whether a service has come up. A reason does not repeat the service's name.
+class Judge:
+    """Gives the verdicts of one moment. Use one for many services, since they then share those on dependencies.
 
     `inputs.voters` must be set, because a global service can be limited to the nodes of one role.
     """
-    return judge_census(inputs, take_census(inputs, service))
 
+    def __init__(self, inputs: ReconcileInput) -> None:
+        self.inputs = inputs
+        self.get_eligibility = cache(partial(build_eligibility, inputs))
+        self._case = _Case(self)
 
-def judge_census(inputs: ReconcileInput, census: Census) -> Verdict:
-    """Return the result of `judge`, for a caller that has already counted the tasks."""
-    return _Trial(inputs, census, {}).decide()
+    def decide(self, service: Service) -> Verdict:
+        """Return whether a service has come up. A reason does not repeat the service's name."""
+        return self.decide_census(take_census(self.inputs, service, self.get_eligibility))
+
+    def decide_census(self, census: Census) -> Verdict:
+        """Return the result of `decide`, for a caller that has already counted the tasks."""
+        if self._case.has_met_cycle or self._case.revision != self.inputs.state.revision:
+            self._case = _Case(self)
+        return self._case.try_service(census)
 
 
 # One task
@@ -352,19 +367,126 @@ def _is_on_its_way(verdict: Verdict) -> bool:
     return isinstance(verdict, Waiting) and verdict.kind is not Wait.START
 
 
+def _read_change_time(task: Task, status: TaskStatus, now: float) -> float:
+    """Return when a task's status last changed, unless its node's clock is far ahead."""
+    return task.created_at if is_in_future(status.changed_at, now) else max(status.changed_at, task.created_at)
+
+
+class _Case:
+    """The findings that the trials of related services share, so that a stack's cost grows only with its size."""
+
+    def __init__(self, judge: Judge) -> None:
+        self._inputs = judge.inputs
+        self._state = judge.inputs.state
+        self._get_eligibility = judge.get_eligibility
+        self.revision = self._state.revision
+        self.has_met_cycle = False
+        """Whether its verdicts depend on the service that was tried first, and so hold for no other."""
+        self._verdicts: dict[ServiceId, Verdict] = {}
+        self._open_ids: set[ServiceId] = set()
+        self._dependencies: dict[ServiceId, list[Service]] = {}
+        self._progress_times: dict[ServiceId, float] = {}
+        self._stack_progress_times: dict[StackName, float] = {}
+        self._databases: dict[StackName, list[Service]] = {}
+
+    def try_service(self, census: Census) -> Verdict:
+        """Return the verdict on a service, and keep it for its dependents."""
+        self._open_ids.add(census.service.id)
+        try:
+            verdict = _Trial(self._inputs, census, self).decide()
+        finally:
+            self._open_ids.remove(census.service.id)
+        self._verdicts[census.service.id] = verdict
+        return verdict
+
+    def judge_dependency(self, dependency: Service) -> Verdict:
+        """Return the verdict on a service that the service on trial needs."""
+        # A service may need a database that declares the opposite.
+        if dependency.id in self._open_ids:
+            self.has_met_cycle = True
+            return Ready()
+        if dependency.id not in self._verdicts:
+            for service in self._list_untried(dependency):
+                self.try_service(take_census(self._inputs, service, self._get_eligibility))
+        return self._verdicts[dependency.id]
+
+    def _list_untried(self, dependency: Service) -> list[Service]:
+        """Return a service after all that it depends on, so that a long chain of trials needs no recursion."""
+        ordered = []
+        seen_ids = {dependency.id, *self._open_ids}
+        path = [(dependency, iter(self.list_dependencies(dependency)))]
+        while path:
+            service, remaining = path[-1]
+            following = next(remaining, None)
+            if following is None:
+                ordered.append(service)
+                path.pop()
+            elif following.id not in seen_ids and following.id not in self._verdicts:
+                seen_ids.add(following.id)
+                path.append((following, iter(self.list_dependencies(following))))
+        return ordered
+
+    def list_dependencies(self, service: Service) -> list[Service]:
+        """Return the services in `depends_on` that exist."""
+        if service.id not in self._dependencies:
+            self._dependencies[service.id] = self._find_services(service.stack, service.spec.depends_on)
+        return self._dependencies[service.id]
+
+    def list_databases(self, stack: StackName) -> list[Service]:
+        """Return a stack's database servers."""
+        if stack not in self._databases:
+            servers = [service for service in self._list_services(stack) if service.spec.job is None]
+            self._databases[stack] = [server for server in servers if identify_image(server.spec.template.image)]
+        return self._databases[stack]
+
+    def _list_services(self, stack: StackName) -> list[Service]:
+        stored = self._state.stacks.get(stack)
+        return self._find_services(stack, stored.value.services) if stored else []
+
+    def _find_services(self, stack: StackName, names: Iterable[str]) -> list[Service]:
+        candidates = (self._state.services.get(service_id(stack, name)) for name in names)
+        return [stored.value for stored in candidates if stored is not None]
+
+    def find_stack_progress(self, stack: StackName) -> float:
+        """Return when any service of a stack last took a step."""
+        if stack not in self._stack_progress_times:
+            times = map(self.find_last_progress, self._list_services(stack))
+            self._stack_progress_times[stack] = max(times, default=0.0)
+        return self._stack_progress_times[stack]
+
+    def find_last_progress(self, service: Service) -> float:
+        """Return when a service last took a step."""
+        if service.id not in self._progress_times:
+            self._progress_times[service.id] = self._read_last_progress(service)
+        return self._progress_times[service.id]
+
+    def _read_last_progress(self, service: Service) -> float:
+        # A crash loop only repeats its steps, and a schedule never ends.
+        if service.spec.job is not None and service.spec.job.schedule:
+            return 0.0
+        times = [0.0]
+        if rollout := find_current_rollout(self._state, service):
+            times += [rollout.started_at, rollout.step_reached_at]
+        for stored in self._state.tasks_of(service.id):
+            task = stored.value
+            times += [task.created_at, task.stopped_at]
+            status = self._inputs.observed.status_of(task)
+            has_recovered = status is not None and status.ready and not status.crash_looping
+            if status is not None and (has_recovered or not (status.restarts or is_stuck(status))):
+                times.append(_read_change_time(task, status, self._inputs.now))
+        return max(times)
+
+
 class _Trial:
     """The examination of one service."""
 
-    def __init__(self, inputs: ReconcileInput, census: Census, verdicts: dict[ServiceId, Verdict]) -> None:
+    def __init__(self, inputs: ReconcileInput, census: Census, case: _Case) -> None:
         self._inputs = inputs
         self._state = inputs.state
         self._census = census
         self._service = census.service
         self._policy = census.service.spec.rollout
-        self._verdicts = verdicts
-        """Those of the dependencies that were already judged, shared among their dependents."""
-        # A service may depend on a database that declares the opposite.
-        self._verdicts.setdefault(self._service.id, Ready())
+        self._case = case
 
     def decide(self) -> Verdict:
         """Return the verdict. The first question that has an answer decides."""
@@ -443,7 +565,8 @@ class _Trial:
         # release, and the rollout continues as soon as it has rebooted.
         findings = [*self._examine_tasks(), *self._examine_placement(), *self._examine_dependencies()]
         if findings and not census.stopping and not self._has_data_on_absent_node():
-            quiet_at = self._stack_advanced_at + self._policy.failure_grace_period_s
+            stack_advanced_at = max(self._advanced_at, self._case.find_stack_progress(self._service.stack))
+            quiet_at = stack_advanced_at + self._policy.failure_grace_period_s
             for finding in findings:
                 # Other services can go on advancing forever, so they postpone nothing beyond the deadline.
                 postponed_to = min(quiet_at, self._advanced_at + self._policy.deadline_s)
@@ -472,7 +595,7 @@ class _Trial:
         for task in self._census.unfinished:
             report = self._inputs.observed.status_of(task)
             if report is not None and report.is_unobserved and not self._is_unaccounted_for(task.node):
-                silent_since = max(self._read_change_time(task, report), self._requested_at)
+                silent_since = max(_read_change_time(task, report, self._inputs.now), self._requested_at)
                 yield _Evidence(silent_since + self._policy.deadline_s, Cause.DEADLINE)
 
     def _find_start_failure_time(self, task: Task, status: TaskStatus) -> float:
@@ -481,11 +604,13 @@ class _Trial:
         node = self._inputs.observed.nodes[task.node]
         pull = node.find_pull(task.template.image)
         has_got_somewhere = not status.never_ready or (pull is not None and pull.done_bytes > 0)
-        stuck_since = self._read_change_time(task, status) if has_got_somewhere else task.created_at + status.pull_s
+        stuck_since = (
+            _read_change_time(task, status, self._inputs.now) if has_got_somewhere else task.created_at + status.pull_s
+        )
         return stuck_since + self._policy.failure_grace_period_s
 
     def _examine_task(self, task: Task, status: TaskStatus) -> Iterator[_Evidence]:
-        changed_at = self._read_change_time(task, status)
+        changed_at = _read_change_time(task, status, self._inputs.now)
         if status.phase is Phase.EXITED and is_init_service(self._service.spec):
             # The leader stores its exit code. If that was lost in a power failure, it runs the task again after a wait.
             yield _Evidence(changed_at + EXIT_CODE_WAIT_S + self._policy.failure_grace_period_s, Cause.TASK)
@@ -603,18 +728,12 @@ class _Trial:
         if self._census.current:
             return []
         verdicts = []
-        for dependency in self._find_siblings(*self._service.spec.depends_on):
-            verdict = self._judge_dependency(dependency)
+        for dependency in self._case.list_dependencies(self._service):
+            verdict = self._case.judge_dependency(dependency)
             is_optional = dependency.spec.name in self._service.spec.optional_dependencies
             if not (is_optional and isinstance(verdict, Failed)):
                 verdicts.append(verdict)
         return verdicts
-
-    def _judge_dependency(self, dependency: Service) -> Verdict:
-        if dependency.id not in self._verdicts:
-            census = take_census(self._inputs, dependency)
-            self._verdicts[dependency.id] = _Trial(self._inputs, census, self._verdicts).decide()
-        return self._verdicts[dependency.id]
 
     def _is_pulling(self) -> bool:
         """Return whether a node pulls the service's image. The node itself fails a pull that stalls."""
@@ -650,15 +769,6 @@ class _Trial:
         is_recorded_as_up = node is not None and node.value.status is NodeStatus.UP
         return is_recorded_as_up and self._inputs.observed.liveness(node_id) is not Liveness.ALIVE
 
-    def _find_siblings(self, *names: str) -> list[Service]:
-        stored = (self._state.services.get(service_id(self._service.stack, name)) for name in names)
-        return [sibling.value for sibling in stored if sibling is not None and sibling.value.id != self._service.id]
-
-    @cached_property
-    def _siblings(self) -> list[Service]:
-        stack = self._state.stacks.get(self._service.stack)
-        return self._find_siblings(*stack.value.services) if stack else []
-
     # Times
 
     @cached_property
@@ -684,21 +794,17 @@ class _Trial:
     @cached_property
     def _advanced_at(self) -> float:
         """When the service, or something that it waits for, last made progress."""
-        own_progress_at = self._find_last_progress(self._service)
+        own_progress_at = self._case.find_last_progress(self._service)
         # A task that alternates between ready and unready would otherwise renew the deadline forever. A canary may
         # rightly be much older than that, and must not fail for a moment of unreadiness.
         if self._is_rolling_out and self._policy.canary is None and self._census.current:
             own_progress_at = min(own_progress_at, max(map(self._find_start_limit, self._census.current)))
         times = [self._requested_at, own_progress_at]
-        times += map(self._find_last_progress, self._find_siblings(*self._service.spec.depends_on))
+        times += map(self._case.find_last_progress, self._case.list_dependencies(self._service))
         for stored in self._state.volume_operations.values():
             if stored.value.stack == self._service.stack and stored.value.is_finished:
                 times.append(stored.value.step_since)
         return max(times)
-
-    @cached_property
-    def _stack_advanced_at(self) -> float:
-        return max([self._advanced_at, *map(self._find_last_progress, self._siblings)])
 
     @cached_property
     def _dependencies_ready_at(self) -> float:
@@ -707,39 +813,19 @@ class _Trial:
         Files often omit `depends_on`, so the stack's databases count too. They need no other service themselves.
         """
         needed_ids = set(list_running_dependencies(self._service))
-        may_need_database = identify_image(self._service.spec.template.image) is None
+        needed = [service for service in self._case.list_dependencies(self._service) if service.id in needed_ids]
+        if identify_image(self._service.spec.template.image) is None:
+            needed += self._case.list_databases(self._service.stack)
         ready_at = 0.0
-        for sibling in self._siblings:
-            is_database = sibling.spec.job is None and identify_image(sibling.spec.template.image) is not None
-            if sibling.is_stopped or not (sibling.id in needed_ids or (is_database and may_need_database)):
+        for sibling in needed:
+            if sibling.is_stopped:
                 continue
-            if _is_on_its_way(self._judge_dependency(sibling)):
+            if _is_on_its_way(self._case.judge_dependency(sibling)):
                 return inf
-            ready_at = max(ready_at, self._find_last_progress(sibling))
+            ready_at = max(ready_at, self._case.find_last_progress(sibling))
         return ready_at
 
     def _find_start_limit(self, task: Task) -> float:
         status = self._inputs.observed.status_of(task)
         pull_s = status.pull_s if status else 0
         return task.created_at + pull_s + _allow_for_start_s(task.template, self._policy)
-
-    def _find_last_progress(self, service: Service) -> float:
-        """Return when a service last took a step. A crash loop only repeats its steps, and a schedule never ends."""
-        if service.spec.job is not None and service.spec.job.schedule:
-            return 0.0
-        times = [0.0]
-        if rollout := find_current_rollout(self._state, service):
-            times += [rollout.started_at, rollout.step_reached_at]
-        for stored in self._state.tasks_of(service.id):
-            task = stored.value
-            times += [task.created_at, task.stopped_at]
-            status = self._inputs.observed.status_of(task)
-            has_recovered = status is not None and status.ready and not status.crash_looping
-            if status is not None and (has_recovered or not (status.restarts or is_stuck(status))):
-                times.append(self._read_change_time(task, status))
-        return max(times)
-
-    def _read_change_time(self, task: Task, status: TaskStatus) -> float:
-        """Return when a task's status last changed, unless its node's clock is far ahead."""
-        is_plausible = not is_in_future(status.changed_at, self._inputs.now)
-        return max(status.changed_at, task.created_at) if is_plausible else task.created_at

@@ -17,9 +17,8 @@ from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.objects import Service
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.volumes import OperationKind, VolumeOperation
-from swarmlet.workloads.controllers.convergence import Cause, Failed, Ready, Verdict, Waiting, judge
+from swarmlet.workloads.controllers.convergence import Cause, Failed, Judge, Ready, Verdict, Waiting
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks import outcomes
 from tests.features.deployments.simulation.hosts import SLOW_START_S
 from tests.features.deployments.simulation.operations import Operation
 from tests.features.deployments.simulation.schedules import (
@@ -102,20 +101,23 @@ def test_a_gate_that_ignores_risks_is_caught(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_leader_that_ignores_failed_rollouts_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outcomes, "judge", lambda *_: Ready())
+    monkeypatch.setattr(Judge, "decide", lambda *_: Ready())
 
     with pytest.raises(Violation, match="healthy while its services are not"):
         search(Operation.FAILING_DEPLOY, Operation.MOVE)
 
 
 def test_a_second_rule_that_gives_up_on_a_slow_start_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    def judge_impatiently(inputs: ReconcileInput, service: Service) -> Verdict:
-        verdict = judge(inputs, service)
+    decide = Judge.decide
+
+    def judge_impatiently(judge: Judge, service: Service) -> Verdict:
+        inputs = judge.inputs
+        verdict = decide(judge, service)
         ages_s = [inputs.now - stored.value.created_at for stored in inputs.state.tasks_of(service.id)]
         is_late = isinstance(verdict, Waiting) and min(ages_s, default=0) > SLOW_START_S - 2
         return Failed("it is too slow", Cause.DEADLINE) if is_late else verdict
 
-    monkeypatch.setattr(outcomes, "judge", judge_impatiently)
+    monkeypatch.setattr(Judge, "decide", judge_impatiently)
 
     with pytest.raises(Violation, match="a working release has failed"):
         search(Operation.DEPLOY, Operation.DEPLOY)

@@ -18,7 +18,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import Phase, ServiceProblem
 from swarmlet.model.spec import HealthCheck, TcpProbe
-from swarmlet.workloads.controllers.convergence import Cause, Failed, Waiting, judge
+from swarmlet.workloads.controllers.convergence import Cause, Failed, Judge, Waiting
 from swarmlet.workloads.controllers.stacks.outcomes import judge_deployment
 from tests.features.deployments.deployment_builders import STACK
 from tests.features.deployments.scenario_runner import Scenario, parse_service
@@ -88,7 +88,7 @@ def view_app(scenario: Scenario) -> ServiceView:
 
 def ask_judge(scenario: Scenario) -> str:
     # A duty that does not name the leader must find its reports too.
-    return type(judge(replace(scenario.inputs, leader=None), get_app(scenario))).__name__.lower()
+    return type(Judge(replace(scenario.inputs, leader=None)).decide(get_app(scenario))).__name__.lower()
 
 
 def ask_api(scenario: Scenario) -> str:
@@ -138,18 +138,18 @@ def test_all_callers_agree(script: str, expected: str, monkeypatch: pytest.Monke
 @pytest.mark.parametrize("name", ["slow start", "first crashes", "busy for a while", "reboot"])
 def test_a_wait_ends_in_failure_at_the_time_that_it_names(name: str) -> None:
     scenario = play(STATES[name][0])
-    verdict = judge(scenario.inputs, get_app(scenario))
+    verdict = Judge(scenario.inputs).decide(get_app(scenario))
     assert isinstance(verdict, Waiting)
 
-    assert isinstance(judge(replace(scenario.inputs, now=verdict.until - 0.01), get_app(scenario)), Waiting)
-    assert isinstance(judge(replace(scenario.inputs, now=verdict.until), get_app(scenario)), Failed)
+    assert isinstance(Judge(replace(scenario.inputs, now=verdict.until - 0.01)).decide(get_app(scenario)), Waiting)
+    assert isinstance(Judge(replace(scenario.inputs, now=verdict.until)).decide(get_app(scenario)), Failed)
 
 
 @pytest.mark.parametrize("name", ["missed deadline", "no room", "node stays away"])
 def test_a_jump_of_the_clock_gives_a_service_its_time_again(name: str) -> None:
     scenario = play(STATES[name][0])
 
-    assert isinstance(judge(replace(scenario.inputs, clock_jumped_at=scenario.now), get_app(scenario)), Waiting)
+    assert isinstance(Judge(replace(scenario.inputs, clock_jumped_at=scenario.now)).decide(get_app(scenario)), Waiting)
 
 
 def test_crashes_from_before_a_request_do_not_fail_the_attempt_that_is_running() -> None:
@@ -184,7 +184,7 @@ def test_the_default_deadline_never_cuts_a_declared_start_period_short() -> None
     assert ask_judge(scenario) == "waiting"
 
     scenario.perform("wait 5m")
-    verdict = judge(scenario.inputs, get_app(scenario))
+    verdict = Judge(scenario.inputs).decide(get_app(scenario))
     assert isinstance(verdict, Failed) and verdict.cause is Cause.DEADLINE
 
 
@@ -197,3 +197,12 @@ def test_a_worker_cannot_fail_a_service_by_gossiping_a_problem() -> None:
     scenario.leader = None
 
     assert ask_judge(scenario) == "waiting"
+
+
+def test_a_failure_reaches_the_end_of_a_chain_that_is_longer_than_the_stack_of_calls() -> None:
+    chain = "; ".join(f"s{number}:1 needs=s{number + 1}" for number in range(250))
+    scenario = play(f"tasks s250:1 lack the image | deploy app:1 needs=s0; {chain}; s250:1 | wait 30s")
+
+    verdict = Judge(scenario.inputs).decide(get_app(scenario))
+
+    assert isinstance(verdict, Failed) and verdict.cause is Cause.DEPENDENCY

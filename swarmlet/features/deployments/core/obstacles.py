@@ -15,7 +15,7 @@ from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.quantities import format_duration, format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
-from swarmlet.workloads.controllers.convergence import Failed, Wait, Waiting, judge
+from swarmlet.workloads.controllers.convergence import Failed, Judge, Wait, Waiting
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.volumes.data_nodes import absence_s, node_name
@@ -78,9 +78,10 @@ def find_shortage(inputs: ReconcileInput, views: Sequence[ServiceView]) -> str:
 
 def find_start_failure(inputs: ReconcileInput, stack: StackName) -> str | None:
     """Return why a clone's services have not come up, "" if they have, or None while they are awaited."""
+    judge = Judge(inputs)
     is_waiting = False
     for service in list_services(inputs.state, stack):
-        verdict = judge(inputs, service)
+        verdict = judge.decide(service)
         # Nobody starts or resumes a service of a rehearsal.
         if isinstance(verdict, Failed) or (isinstance(verdict, Waiting) and verdict.kind in (Wait.START, Wait.PERSON)):
             return f"{service.spec.name}: {verdict.reason}."

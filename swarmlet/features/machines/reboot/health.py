@@ -15,7 +15,7 @@ from swarmlet.model.ids import NodeId, ServiceId, stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.reboots import HealthBaseline
 from swarmlet.model.volumes import MANAGED_CLASSES, CopyRole, Volume
-from swarmlet.workloads.controllers.convergence import Ready, Waiting, judge
+from swarmlet.workloads.controllers.convergence import Judge, Ready, Waiting
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.data_nodes import has_role
 
@@ -61,12 +61,13 @@ def find_regressions(inputs: ReconcileInput, node: NodeId, baseline: HealthBasel
 
 def find_degraded_services(inputs: ReconcileInput, baseline: HealthBaseline) -> Iterator[Regression]:
     """Yield each service that has fewer ready tasks than in the baseline, and has not come up with that number."""
+    judge = Judge(inputs)
     ready_counts = _count_replicas(_list_serving_tasks(inputs))
     for service, earlier_count in sorted(baseline.ready_counts.items()):
         stored = inputs.state.services.get(service)
         if stored is None or stored.value.is_stopped or ready_counts[service] >= earlier_count:
             continue
-        verdict = judge(inputs, stored.value)
+        verdict = judge.decide(stored.value)
         if not isinstance(verdict, Ready):
             # A wait without a deadline, as for a node, is left to the reboot's own time limit.
             is_starting = isinstance(verdict, Waiting) and isfinite(verdict.until)

@@ -22,11 +22,11 @@ from swarmlet.workloads.controllers.census import find_current_rollout
 from swarmlet.workloads.controllers.convergence import (
     Cause,
     Failed,
+    Judge,
     Ready,
     Wait,
     Waiting,
     find_recorded_failure,
-    judge,
 )
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import (
@@ -117,16 +117,17 @@ def judge_deployment(inputs: ReconcileInput, deployment: Deployment) -> Outcome:
                 DeploymentStatus.FAILED, f"{name} was not converted to btrfs: {failures[-1].error}", has_stalled=True
             )
 
+    judge = Judge(inputs)
     stopped_names = []
     open_verdicts: dict[str, Waiting | Failed] = {}
     for service in services:
-        verdict = judge(inputs, service)
+        verdict = judge.decide(service)
         if isinstance(verdict, Waiting) and verdict.kind is Wait.START:
             stopped_names.append(service.spec.name)
         elif not isinstance(verdict, Ready):
             open_verdicts[service.spec.name] = verdict
 
-    failed_names = [name for name, verdict in open_verdicts.items() if _is_decisive(inputs, deployment, name, verdict)]
+    failed_names = [name for name, verdict in open_verdicts.items() if _is_decisive(judge, deployment, name, verdict)]
     if failed_names:
         reasons = [f"{name}: {verdict.reason}" for name, verdict in open_verdicts.items()]
         needs_rollback = any(_calls_for_rollback(state, deployment, name, open_verdicts[name]) for name in failed_names)
@@ -156,15 +157,15 @@ def _requires(spec: ServiceSpec, name: str) -> bool:
     return name in spec.depends_on and name not in spec.optional_dependencies
 
 
-def _is_decisive(inputs: ReconcileInput, deployment: Deployment, name: str, verdict: Waiting | Failed) -> bool:
+def _is_decisive(judge: Judge, deployment: Deployment, name: str, verdict: Waiting | Failed) -> bool:
     """Return whether a verdict fails a deployment. After a failed run, the policies of its dependents come first."""
     if not isinstance(verdict, Failed):
         return False
     if verdict.cause is not Cause.RUN:
         return True
-    for service in list_awaited_services(inputs.state, deployment):
+    for service in list_awaited_services(judge.inputs.state, deployment):
         is_dependent = name in service.spec.depends_on and service.spec.name in deployment.changed
-        if is_dependent and not service.is_stopped and isinstance(judge(inputs, service), Waiting):
+        if is_dependent and not service.is_stopped and isinstance(judge.decide(service), Waiting):
             return False
     return True
 
