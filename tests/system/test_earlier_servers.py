@@ -28,7 +28,7 @@ from tests.system.test_cluster_upgrade import SETTINGS
 from tests.system.test_interrupted_migrations import get
 from tests.system.upgrades import check_files, parse_customers
 
-pytestmark = [pytest.mark.full, pytest.mark.alone]
+pytestmark = [pytest.mark.full, pytest.mark.alone, pytest.mark.parts(3)]
 
 WITHIN_S = 600.0
 OVERRIDES = [*SETTINGS.split()[1::2], "volumes.pool_size=1GiB", "scanning.database_url="]

@@ -16,7 +16,7 @@ from lab.cluster import Cluster, eventually
 from lab.volumes import boot, volume_cluster
 from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, image_store, output
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1500), pytest.mark.parts(4)]
 PROGRAM = Path(__file__).parent / "applications/rehearsals/shop.py"
 EXIT_STATUSES = {"passed": 0, "failed": 1, "needs approval": 3, "could not be rehearsed": 3}
 WRITE = ("--check", "web python3 shop.py add")

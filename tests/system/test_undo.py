@@ -14,7 +14,7 @@ from lab.volumes import volume_cluster
 from tests.system.databases import WITHIN_S, image_store, output
 from tests.system.upgrades import FILES, Application, Gitea, Ntfy, Shop, check_files, parse_customers
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1500), pytest.mark.parts(2)]
 PSQL = ("psql", "--username=postgres", "--no-align", "--tuples-only", "--set=ON_ERROR_STOP=1", "--command")
 ORDER_COUNT = 290_000
 CREATE_ORDERS = f"""

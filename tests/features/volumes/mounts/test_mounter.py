@@ -108,6 +108,8 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
         leader.controllers_stopped.set()
         await leader.consensus.submit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=SUPPORTED_LEVEL)),)))
         node = cluster.follower()
+        # Until then, it would write without the fields of the later levels.
+        await until(lambda: node.consensus.replica.state.active_feature_level == SUPPORTED_LEVEL)
         rpc = ProvisioningRpc(node.consensus, node.network, node.clocks)
         leader_rpc = ProvisioningRpc(leader.consensus, leader.network, leader.clocks)
         runtime, store, replica = (
