@@ -544,7 +544,8 @@ class McpShop(Shop):
 
     def send(self, *, expects_hold: bool) -> None:
         result = self._portal.call(self._client.call_tool, "deploy", {"stack": self.stack})
-        assert bool(result.is_error) == ("is held" in str(result.content)) == expects_hold, result.content
+        reports_hold = "is held, and has changed nothing" in str(result.content)  # not a hold that it replaces
+        assert bool(result.is_error) == reports_hold == expects_hold, result.content
 
 
 class GitShop(Shop):
