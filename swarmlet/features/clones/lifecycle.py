@@ -28,11 +28,11 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volumes import OperationStep
 from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.convergence import Failed, Judge, Ready, Verdict
 from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_off_run
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.stacks.holds import HoldOwner, build_hold_release
 from swarmlet.workloads.controllers.volumes.data_nodes import node_name
 

@@ -22,9 +22,10 @@ from swarmlet.model.volumes import MANAGED_CLASSES, RestoreSource, Volume
 from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.policies.inheritance import find_restrictions_to_inherit
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release
-from swarmlet.workloads.controllers.stacks.deployments import check_volumes_are_idle, list_services
+from swarmlet.workloads.controllers.stacks.deployments import check_volumes_are_idle
 from swarmlet.workloads.controllers.stacks.lifecycle import require_activated
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available, is_missing
 from swarmlet.workloads.stack_isolation import DATABASE_FILE_PATTERN, Isolation

@@ -53,9 +53,10 @@ from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.model.volume_claims import list_written_volumes
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_off_run
 from swarmlet.workloads.controllers.stacks.commands import Release, build_stack_removal, revisions_after_deploy
-from swarmlet.workloads.controllers.stacks.deployments import has_completed, list_services
+from swarmlet.workloads.controllers.stacks.deployments import has_completed
 from swarmlet.workloads.controllers.stacks.stopping import StackAction, build_action
 
 CLONE_TTL_S = 1800.0

@@ -17,8 +17,8 @@ from swarmlet.model.deployments import Deployment, DeploymentStatus, Risk, RiskK
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, put
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.commands import OVERLAP_HOLD
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.stacks.lifecycle import list_superseded
 from swarmlet.workloads.memory.passwords import find_changed_passwords, remember_logins
 from swarmlet.workloads.memory.recall import recall

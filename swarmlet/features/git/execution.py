@@ -41,7 +41,7 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.state import ClusterState
 from swarmlet.model.token_formats import API_TOKEN_PREFIX
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 
 KEEPALIVE_S = BUILD_SILENCE_S_MAX / 6
 

@@ -10,7 +10,7 @@ from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.git import GitAttempt, GitSource
 from swarmlet.model.ids import StackName
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 
 WAITING = "waiting"
 

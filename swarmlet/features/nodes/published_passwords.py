@@ -16,7 +16,7 @@ from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.stack_variables import ORIGIN_VARIABLE, STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.written_values import WrittenValues
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.encryption.sources import load_written_values
 from swarmlet.workloads.encryption.templates import decrypt_spec
 

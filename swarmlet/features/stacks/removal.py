@@ -26,8 +26,8 @@ from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volume_claims import users_of
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 from swarmlet.network.routing.opened_routes import list_protection_losses
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.sources import load_current_source
 from swarmlet.workloads.encryption.variables import build_names_record, list_variable_losses, list_variable_names
 

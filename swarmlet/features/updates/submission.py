@@ -27,7 +27,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.updates import ImageUpdate, describe_updates
 from swarmlet.workloads.admission import AdmissionError
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
 from swarmlet.workloads.encryption.sources import identify_source
 from swarmlet.workloads.encryption.variables import list_variable_names

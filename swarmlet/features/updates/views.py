@@ -16,7 +16,7 @@ from swarmlet.model.quantities import format_duration, format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.node.config.settings import UpdateSettings
 from swarmlet.workloads.admission.policies.vulnerabilities import get_scan
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 
 
 class UpdateViews:

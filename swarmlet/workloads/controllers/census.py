@@ -9,7 +9,7 @@ from functools import cache, partial
 
 from msgspec import Struct
 
-from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.ids import NodeId, ServiceId, StackName, service_id
 from swarmlet.model.machines import Machine, MachineState
 from swarmlet.model.objects import DesiredTaskState, Node, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
@@ -150,6 +150,23 @@ def job_progress(state: ClusterState, service: Service) -> JobProgress:
     if run.state in (RunState.FAILED, RunState.CANCELLED):
         failure = f"run {run.number} {'has' if run.state is RunState.FAILED else 'was'} {run.state}: {run.reason}"
     return JobProgress(run.completions, run.succeeded, run.state is RunState.SUCCEEDED, failure, run)
+
+
+def list_services(state: ClusterState, stack: StackName) -> list[Service]:
+    """Return a stack's services, sorted by name."""
+    if stack not in state.stacks:
+        return []
+    return list_named_services(state, stack, state.stacks[stack].value.services)
+
+
+def list_named_services(state: ClusterState, stack: StackName, names: Iterable[str]) -> list[Service]:
+    """Return the named services, leaving out any that do not exist."""
+    services = []
+    for name in names:
+        stored = state.services.get(service_id(stack, name))
+        if stored is not None:
+            services.append(stored.value)
+    return services
 
 
 def find_current_rollout(state: ClusterState, service: Service) -> Rollout | None:

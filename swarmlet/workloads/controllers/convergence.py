@@ -18,7 +18,7 @@ task, and `Judge` for a service.
 failed requests can overrule ready tasks.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from enum import Enum, auto
 from functools import cache, cached_property, partial
 from math import inf
@@ -43,9 +43,11 @@ from swarmlet.workloads.controllers.census import (
     build_eligibility,
     find_current_rollout,
     list_coming_machines,
+    list_named_services,
+    list_services,
     take_census,
 )
-from swarmlet.workloads.controllers.changes.clock_skew import is_in_future
+from swarmlet.workloads.controllers.changes.clock_skew import is_in_future, read_change_time
 from swarmlet.workloads.controllers.dependencies import EXIT_CODE_WAIT_S, job_run_awaited_by_deploy
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
@@ -367,11 +369,6 @@ def _is_on_its_way(verdict: Verdict) -> bool:
     return isinstance(verdict, Waiting) and verdict.kind is not Wait.START
 
 
-def _read_change_time(task: Task, status: TaskStatus, now: float) -> float:
-    """Return when a task's status last changed, unless its node's clock is far ahead."""
-    return task.created_at if is_in_future(status.changed_at, now) else max(status.changed_at, task.created_at)
-
-
 class _Case:
     """The findings that the trials of related services share, so that a stack's cost grows only with its size."""
 
@@ -429,28 +426,20 @@ class _Case:
     def list_dependencies(self, service: Service) -> list[Service]:
         """Return the services in `depends_on` that exist."""
         if service.id not in self._dependencies:
-            self._dependencies[service.id] = self._find_services(service.stack, service.spec.depends_on)
+            self._dependencies[service.id] = list_named_services(self._state, service.stack, service.spec.depends_on)
         return self._dependencies[service.id]
 
     def list_databases(self, stack: StackName) -> list[Service]:
         """Return a stack's database servers."""
         if stack not in self._databases:
-            servers = [service for service in self._list_services(stack) if service.spec.job is None]
+            servers = [service for service in list_services(self._state, stack) if service.spec.job is None]
             self._databases[stack] = [server for server in servers if identify_image(server.spec.template.image)]
         return self._databases[stack]
-
-    def _list_services(self, stack: StackName) -> list[Service]:
-        stored = self._state.stacks.get(stack)
-        return self._find_services(stack, stored.value.services) if stored else []
-
-    def _find_services(self, stack: StackName, names: Iterable[str]) -> list[Service]:
-        candidates = (self._state.services.get(service_id(stack, name)) for name in names)
-        return [stored.value for stored in candidates if stored is not None]
 
     def find_stack_progress(self, stack: StackName) -> float:
         """Return when any service of a stack last took a step."""
         if stack not in self._stack_progress_times:
-            times = map(self.find_last_progress, self._list_services(stack))
+            times = map(self.find_last_progress, list_services(self._state, stack))
             self._stack_progress_times[stack] = max(times, default=0.0)
         return self._stack_progress_times[stack]
 
@@ -473,7 +462,7 @@ class _Case:
             status = self._inputs.observed.status_of(task)
             has_recovered = status is not None and status.ready and not status.crash_looping
             if status is not None and (has_recovered or not (status.restarts or is_stuck(status))):
-                times.append(_read_change_time(task, status, self._inputs.now))
+                times.append(read_change_time(task, status, self._inputs.now))
         return max(times)
 
 
@@ -595,7 +584,7 @@ class _Trial:
         for task in self._census.unfinished:
             report = self._inputs.observed.status_of(task)
             if report is not None and report.is_unobserved and not self._is_unaccounted_for(task.node):
-                silent_since = max(_read_change_time(task, report, self._inputs.now), self._requested_at)
+                silent_since = max(read_change_time(task, report, self._inputs.now), self._requested_at)
                 yield _Evidence(silent_since + self._policy.deadline_s, Cause.DEADLINE)
 
     def _find_start_failure_time(self, task: Task, status: TaskStatus) -> float:
@@ -605,12 +594,12 @@ class _Trial:
         pull = node.find_pull(task.template.image)
         has_got_somewhere = not status.never_ready or (pull is not None and pull.done_bytes > 0)
         stuck_since = (
-            _read_change_time(task, status, self._inputs.now) if has_got_somewhere else task.created_at + status.pull_s
+            read_change_time(task, status, self._inputs.now) if has_got_somewhere else task.created_at + status.pull_s
         )
         return stuck_since + self._policy.failure_grace_period_s
 
     def _examine_task(self, task: Task, status: TaskStatus) -> Iterator[_Evidence]:
-        changed_at = _read_change_time(task, status, self._inputs.now)
+        changed_at = read_change_time(task, status, self._inputs.now)
         if status.phase is Phase.EXITED and is_init_service(self._service.spec):
             # The leader stores its exit code. If that was lost in a power failure, it runs the task again after a wait.
             yield _Evidence(changed_at + EXIT_CODE_WAIT_S + self._policy.failure_grace_period_s, Cause.TASK)

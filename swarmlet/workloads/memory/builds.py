@@ -9,7 +9,7 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.images import SOURCE_TAG_PREFIX, is_pushed
 from swarmlet.model.stack_memory import StackMemory
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.memory.record import get_memory
 
 

@@ -12,7 +12,7 @@ from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.stack_memory import LoginChange, LoginHolder, StackMemory
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.memory.passwords import FILE_SUFFIX, Login, find_file, index_changed_logins, list_known_logins
 

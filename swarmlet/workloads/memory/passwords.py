@@ -25,7 +25,7 @@ from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.stack_memory import DatabaseLogin, Digests, StackMemory
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.memory.changes import read_fingerprint
 

@@ -11,7 +11,8 @@ from swarmlet.model.stack_memory import StackMemory
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name, list_services
+from swarmlet.workloads.controllers.census import list_services
+from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name
 from swarmlet.workloads.memory import rotations, verdicts
 from swarmlet.workloads.memory.builds import remember_builds
 from swarmlet.workloads.memory.changes import (

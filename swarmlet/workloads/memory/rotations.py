@@ -12,7 +12,7 @@ from swarmlet.model.secrets import SECRETS
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.stack_memory import Rotation, StackMemory
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.memory.changes import read_fingerprint
 
 

@@ -14,8 +14,8 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.transaction import build_write
 from swarmlet.workloads.admission import AdmissionContext
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from tests.workloads.controllers.controllers_builders import FakeCluster
 
 ROUNDS_MAX = 5

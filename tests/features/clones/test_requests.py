@@ -14,8 +14,8 @@ from swarmlet.model.access import AccessGrant, AccessRole
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Service
 from swarmlet.workloads.admission import AdmissionContext, AdmissionError
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from tests.workloads.controllers.controllers_builders import FakeCluster
 from tests.workloads.controllers.volume_builders import deployed, stateful
 

@@ -10,8 +10,8 @@ from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import StackName
 from swarmlet.model.service.job import OneOffOverrides, RunState
 from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.commands import build_deploy
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.stacks.holds import HoldOwner, build_hold_release, find_hold_owner
 from tests.features.clones.clone_builders import create_clone, parse_compose
 from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, service

@@ -13,7 +13,7 @@ from swarmlet.features.updates.core.watches import DAY_S
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.workloads.admission import AdmissionError
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.diff import diff_service_specs
 from swarmlet.workloads.encryption.variables import decrypt_variables
 from tests.api.api_builders import TOKEN

@@ -15,9 +15,9 @@ from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.quantities import format_duration, format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.convergence import Failed, Judge, Wait, Waiting
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.volumes.data_nodes import absence_s, node_name
 
 BlockedAttempts = Mapping[str, Collection[str]]

@@ -11,7 +11,7 @@ from swarmlet.model.quantities import format_name_list
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.network.routing.opened_routes import find_lost_defaults, find_new_bypasses, find_opened_routes
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack

@@ -30,8 +30,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, claims_of, list_replicas, list_written_volumes
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.services.upgraded_data import find_applied_spec
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
 VERSION_PATTERN = r"[0-9]{1,3}(\.[0-9])?"

@@ -25,9 +25,10 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.model.volumes import Volume
 from swarmlet.model.warnings import WarningText
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import StackChange, describe_deployment
-from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment, list_services
+from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
 

@@ -12,7 +12,7 @@ from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.model.volumes import MANAGED_CLASSES
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.memory.passwords import list_logins
 

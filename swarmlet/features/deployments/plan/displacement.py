@@ -21,7 +21,8 @@ from swarmlet.model.repositories import RepositoryPlace
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
-from swarmlet.workloads.controllers.stacks.deployments import has_completed, list_services
+from swarmlet.workloads.controllers.census import list_services
+from swarmlet.workloads.controllers.stacks.deployments import has_completed
 from swarmlet.workloads.encryption.sources import ProjectInputs, load_deployed_inputs, load_project_inputs
 from swarmlet.workloads.encryption.templates import decrypt_spec
 

@@ -13,7 +13,7 @@ from swarmlet.model.redaction import HIDDEN
 from swarmlet.model.secrets import SECRET_VALUES
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.encryption.sources import decrypt_source, identify_source
 from swarmlet.workloads.encryption.variables import list_variable_names
 

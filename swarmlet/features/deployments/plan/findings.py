@@ -11,8 +11,8 @@ from swarmlet.features.deployments.plan.replicated_memory import find_unlogged_r
 from swarmlet.features.deployments.plan.requests import ParsedRequest
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.spec import ServiceSpec
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
 

@@ -10,7 +10,8 @@ from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name, list_services
+from swarmlet.workloads.controllers.census import list_services
+from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name
 from swarmlet.workloads.controllers.stacks.diff import diff_service_specs
 
 

@@ -23,8 +23,8 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.model.updates import TextPlace
 from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.commands import Release
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.clones import decrypt_restrictions
 from swarmlet.workloads.encryption.sources import ProjectInputs, decrypt_source, describe_source, encrypt_source
 from swarmlet.workloads.stack_isolation import Isolation, check_names_are_free

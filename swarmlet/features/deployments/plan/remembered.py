@@ -14,7 +14,7 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.rehearsals import RehearsalOutcome
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import claims_of, list_replicas
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.encryption.variables import decrypt_variables
 from swarmlet.workloads.memory.login_holders import remember_login_change
 from swarmlet.workloads.memory.passwords import find_changed_passwords, remember_logins

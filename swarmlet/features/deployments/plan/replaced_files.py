@@ -13,8 +13,8 @@ from swarmlet.model.objects import Task
 from swarmlet.model.quantities import format_name_list, format_size
 from swarmlet.model.state import ClusterState
 from swarmlet.node.saved_files import KEPT_DAYS
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.services.kept_containers import can_run_in_container
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 
 
 async def measure_replaced_files(

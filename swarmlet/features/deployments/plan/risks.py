@@ -15,8 +15,8 @@ from swarmlet.model.snapshot_estimates import SnapshotEstimate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.updates import STACK_UPDATES
 from swarmlet.model.volumes import Volume
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.volumes.data_nodes import is_data_lost, node_name
 
 TEXT_CHARACTERS_MAX = 2_000

@@ -36,8 +36,8 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.model.warnings import WarningText
 from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.admission.tenancy import check_certificate_hosts, check_tenant_isolation
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.commands import Release, build_preview, select_change
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.templates import encrypt_templates
 
 

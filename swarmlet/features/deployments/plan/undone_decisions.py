@@ -16,7 +16,8 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.warnings import WarningKind, WarningText
-from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name, list_services
+from swarmlet.workloads.controllers.census import list_services
+from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name
 from swarmlet.workloads.controllers.stacks.lifecycle import list_superseded
 from swarmlet.workloads.encryption.sources import decrypt_source
 from swarmlet.workloads.memory.changes import ServiceParts, describe_services

@@ -11,9 +11,9 @@ from swarmlet.model.ids import StackName, stack_of
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import OVERLAP_HOLD
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 

@@ -20,8 +20,9 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volumes import OperationKind, OperationStep, VolumeOperation
 from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import list_services, refuse
+from swarmlet.workloads.controllers.stacks.deployments import refuse
 from swarmlet.workloads.controllers.stacks.lifecycle import build_status
 from swarmlet.workloads.controllers.volumes.provisioning import find_failures, list_pending_conversions
 

@@ -24,10 +24,9 @@ from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.workloads.admission import AdmissionError, Initiator
-from swarmlet.workloads.controllers.census import find_current_rollout
+from swarmlet.workloads.controllers.census import find_current_rollout, list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import login_changes, revision_history
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.stacks.holds import build_hold_release
 from swarmlet.workloads.controllers.stacks.lifecycle import build_status
 

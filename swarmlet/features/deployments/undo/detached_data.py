@@ -16,7 +16,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeClaim, VolumeUsage, anonymous_claim, claims_of
 from swarmlet.model.volumes import Volume, VolumeClass
 from swarmlet.workloads.admission.volumes import count_concurrent_tasks
-from swarmlet.workloads.controllers.stacks.deployments import has_completed, list_services
+from swarmlet.workloads.controllers.census import list_services
+from swarmlet.workloads.controllers.stacks.deployments import has_completed
 
 
 def find_detached_data(before: ClusterState, after: ClusterState, stack: StackName) -> Iterator[Risk]:

@@ -21,9 +21,9 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes, list_written_volumes
 from swarmlet.model.volumes import Volume
 from swarmlet.network.routing.opened_routes import list_protection_losses
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services.login_changes import find_login_change
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.volumes.data_nodes import is_data_lost
 
 Examinations = Mapping[ServiceId, Examination]

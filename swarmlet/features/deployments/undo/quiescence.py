@@ -31,8 +31,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.model.volume_claims import list_written_volumes, tasks_using, writes_to
 from swarmlet.model.volumes import OperationKind, VolumeClass
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available, live_report, node_name
 
 WATCH_LEVEL = 2

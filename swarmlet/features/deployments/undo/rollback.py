@@ -32,6 +32,7 @@ from swarmlet.workloads.admission import (
     EMPTY_ADMISSION_CONTEXT,
     Initiator,
 )
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.services import login_changes, revision_history
 from swarmlet.workloads.controllers.services.upgraded_data import (
     may_have_started,
@@ -63,7 +64,7 @@ def choose_target(state: ClusterState, stack: StackName, number: int | None, now
         return require_activated(state, stack, number, now)
 
     # Skip the deployments whose specs equal the running ones, because rolling back to them would change nothing.
-    running_specs = deployments.index_specs_by_name(deployments.list_services(state, stack))
+    running_specs = deployments.index_specs_by_name(list_services(state, stack))
     target = state.last_healthy_deployment(require_activated(state, stack, None, now))
     while target and target.services == running_specs:
         target = state.last_healthy_deployment(target)
@@ -98,7 +99,7 @@ def plan_rollback(
     later_deployments = list_later_deployments(state, target)
     # These two differ if a service has changed since the current deployment was activated, as by being scaled.
     deployed_specs = state.deployments[target.stack][current.number].value.services
-    running_specs = deployments.index_specs_by_name(deployments.list_services(state, target.stack))
+    running_specs = deployments.index_specs_by_name(list_services(state, target.stack))
 
     # Each service returns to the target's spec, except for the parts that must stay as they are now.
     services = {}
@@ -279,7 +280,7 @@ def _may_have_writable_data(state: ClusterState, stack: StackName, later_deploym
 
     This is asked of the whole stack, since a service can change data through another one, such as its database.
     """
-    services = deployments.list_services(state, stack)
+    services = list_services(state, stack)
     runs_once = any(service.spec.job is not None or is_init_service(service.spec) for service in services)
     read_only_names = _list_read_only_volumes(later_deployments)
     has_writable_volume = any(volume.name not in read_only_names for volume in state.volumes_of_stack(stack))
@@ -366,9 +367,7 @@ def _find_upgraded_database(
         return looks_like_database(spec) and not volume_names.isdisjoint(_list_written_volumes(state, stack, spec))
 
     # If the database is still deployed, its tasks show whether the new image has run.
-    current_databases = [
-        service for service in deployments.list_services(state, stack) if is_same_database(service.spec)
-    ]
+    current_databases = [service for service in list_services(state, stack) if is_same_database(service.spec)]
     for service in current_databases:
         if may_have_upgraded_files(state, observed, service, old_spec.template):
             return service.spec

@@ -8,6 +8,7 @@ from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_service, require_stack
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import deployments, lifecycle
@@ -83,7 +84,7 @@ def build_service_rollback(inputs: ReconcileInput, target: Deployment, name: str
 
 def changes_services(state: ClusterState, planned: Deployment) -> bool:
     """Return whether a planned rollback would change a service, or release one that is on hold."""
-    services = deployments.list_services(state, planned.stack)
+    services = list_services(state, planned.stack)
     is_held = any(service.hold for service in services)
     return is_held or planned.services != deployments.index_specs_by_name(services)
 

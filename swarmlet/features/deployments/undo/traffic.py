@@ -15,8 +15,8 @@ from swarmlet.model.objects import Task
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.traffic import TrafficReport
 from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available, node_name
 
 NODES_MAX = 32

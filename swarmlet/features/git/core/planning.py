@@ -43,8 +43,8 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versioned, merge_all
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 
 WAITING_MAX = 20
 

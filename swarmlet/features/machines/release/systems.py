@@ -40,7 +40,7 @@ SYSTEMS = (
     System("ubuntu", "24.04", "3.12"),
     System("ubuntu", "26.04", "3.14"),
 )
-PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
+PYTHONS = tuple(sorted({system.python for system in SYSTEMS} | {"3.15"}))
 """The versions that releases can be built for: those of `SYSTEMS`, and the latest one for other distributions."""
 TARGETS = tuple(Target(python, architecture) for python, architecture in product(PYTHONS, ARCHITECTURES))
 

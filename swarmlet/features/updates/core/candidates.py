@@ -16,7 +16,7 @@ from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.image_versions import UpdateKind, list_newer_versions, parse_tag
 from swarmlet.model.state import ClusterState
 from swarmlet.model.updates import TagSighting
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 
 IsEquivalent = Callable[[ImageReference, ImageReference], bool]
 """Returns whether two images are known to differ only for platforms that no node has."""

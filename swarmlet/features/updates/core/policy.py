@@ -19,7 +19,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.updates import ATTEMPTS_MAX, STACK_UPDATES, StackUpdates, UpdateAttempt
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 
 
 def get_stack_updates(state: ClusterState, stack: StackName) -> StackUpdates:

@@ -13,7 +13,8 @@ from operator import attrgetter
 from typing import Any
 
 from swarmlet.model.ids import ServiceId
-from swarmlet.model.objects import Node
+from swarmlet.model.objects import Node, Task
+from swarmlet.model.observed import TaskStatus
 from swarmlet.model.quantities import format_duration, format_time
 from swarmlet.model.service.job import Job
 from swarmlet.model.state import ClusterState
@@ -35,10 +36,14 @@ def is_in_future(timestamp: float, now: float) -> bool:
 
 def task_changed_at(view: ClusterView, record: TaskRecord) -> float:
     """Return when the task's status last changed, or its creation time if the reported time is in the future."""
-    reported_at = record.status.changed_at if record.status else 0.0
-    if is_in_future(reported_at, view.now):
-        return record.task.created_at
-    return max(reported_at, record.task.created_at)
+    return read_change_time(record.task, record.status, view.now)
+
+
+def read_change_time(task: Task, status: TaskStatus | None, now: float) -> float:
+    """Return the result of `task_changed_at`, for a caller without a view."""
+    if status is None or is_in_future(status.changed_at, now):
+        return task.created_at
+    return max(status.changed_at, task.created_at)
 
 
 def schedule_stall_message(job: Job, now: float) -> str | None:

@@ -46,7 +46,7 @@ from swarmlet.workloads.admission import (
 )
 from swarmlet.workloads.admission.refusals import require_service, require_stack
 from swarmlet.workloads.controllers import dependencies
-from swarmlet.workloads.controllers.census import find_current_rollout
+from swarmlet.workloads.controllers.census import find_current_rollout, list_services
 from swarmlet.workloads.controllers.convergence import awaits_stack_rollback
 from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
@@ -576,7 +576,7 @@ def record_service_rollback(
     current = lifecycle.require_activated(state, stack, None, now)
     after = state.after(service_rollback)
     service = after.services[id_].value
-    services = deployments.list_services(after, stack)
+    services = list_services(after, stack)
     if predates_conversion(state, service, service.spec.template):
         cause = f"has converted the data of {service.spec.name}, which its earlier version cannot read"
         raise deployments.refuse(stack, f"{cause}: go back with 'swarmlet restore {stack}'")

@@ -9,7 +9,7 @@ from swarmlet.model.deployments import (
     Origin,
 )
 from swarmlet.model.git import GIT_SOURCES
-from swarmlet.model.ids import StackName, service_id
+from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import Rollout, RolloutState
@@ -19,7 +19,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import require_stack
-from swarmlet.workloads.controllers.census import find_current_rollout
+from swarmlet.workloads.controllers.census import find_current_rollout, list_services
 from swarmlet.workloads.controllers.convergence import (
     describe_failed_run,
     list_exit_codes,
@@ -77,13 +77,6 @@ def list_skippable_services(state: ClusterState, stack: StackName) -> list[Servi
         if not must_keep_running:
             skippable.append(service)
     return skippable
-
-
-def list_services(state: ClusterState, stack: StackName) -> list[Service]:
-    """Return a stack's services, sorted by name."""
-    if stack not in state.stacks:
-        return []
-    return list_named_services(state, stack, state.stacks[stack].value.services)
 
 
 def index_specs_by_name(services: Iterable[Service]) -> dict[str, ServiceSpec]:
@@ -213,13 +206,3 @@ def describe_trouble(deployment: Deployment) -> str:
     # Nobody may have read the deployment's output, so what it has left behind is repeated here.
     sentences += [f"Note: {note.rstrip('.')}." for note in deployment.notes]
     return " ".join([*sentences, f"See 'swarmlet history {arguments}'."])
-
-
-def list_named_services(state: ClusterState, stack: StackName, names: Iterable[str]) -> list[Service]:
-    """Return the named services, leaving out any that do not exist."""
-    services = []
-    for name in names:
-        stored = state.services.get(service_id(stack, name))
-        if stored is not None:
-            services.append(stored.value)
-    return services

@@ -13,7 +13,7 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.stopping import restart_rollout_deadlines
 
 

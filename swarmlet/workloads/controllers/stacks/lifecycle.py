@@ -23,10 +23,10 @@ from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.workloads.admission.refusals import require_stack
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.deployments import (
     has_completed,
     index_specs_by_name,
-    list_services,
     next_deployment_number,
     refuse,
     require_deployment,

@@ -18,7 +18,7 @@ from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import OperationKind
-from swarmlet.workloads.controllers.census import find_current_rollout
+from swarmlet.workloads.controllers.census import find_current_rollout, list_named_services, list_services
 from swarmlet.workloads.controllers.convergence import (
     Cause,
     Failed,
@@ -29,13 +29,7 @@ from swarmlet.workloads.controllers.convergence import (
     find_recorded_failure,
 )
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import (
-    has_failed_run,
-    is_migrating,
-    is_rolled_out,
-    list_named_services,
-    list_services,
-)
+from swarmlet.workloads.controllers.stacks.deployments import has_failed_run, is_migrating, is_rolled_out
 from swarmlet.workloads.controllers.volumes.provisioning import find_failures, list_pending_conversions
 
 

@@ -11,7 +11,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import merge_all
 from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes, list_written_volumes
 from swarmlet.model.volumes import Volume, VolumeClass
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.volumes.provisioning import sync_volume_options
 
 

@@ -17,9 +17,9 @@ from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volumes import CopyRole, OperationStep, VolumeOperation, VolumeOptions
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.reconcile import reconcile
-from swarmlet.workloads.controllers.stacks.deployments import list_services
 from tests.features.deployments.simulation.backups import BackupShell
 from tests.features.deployments.simulation.deployments import DeploymentShell
 from tests.features.deployments.simulation.hosts import Behaviour, ServiceHost

@@ -29,7 +29,7 @@ from swarmlet.model.reboots import Reboot, RebootStep
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import OperationKind, OperationStep, VolumeOperation
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.census import list_services
 from tests.features.deployments.simulation.deployments import DeploymentId
 from tests.features.deployments.simulation.hosts import Behaviour, ServiceHost
 from tests.features.volumes.core.simulation import STACK, Violation
