@@ -101,4 +101,14 @@ class Revision(StoredModel, key=HISTORY + "{service}/{number}"):
     image_digests: dict[PublicName, PublicName] = Field(default_factory=dict)
     """The digest that the image name resolved to at the first pull, by architecture."""
     baseline: RevisionBaseline | None = None
-    """Written once, with the outcome `HEALTHY`."""
+    """Written with the outcome `HEALTHY`. A later crash loop leaves it, unless the revision is then rolled back."""
+
+    @property
+    def has_worked(self) -> bool:
+        """Whether the revision has been healthy, and was not rolled back for a failure, so that it may run again.
+
+        A crash loop alone does not disqualify it. Its cause may be an outage elsewhere, and the revision before it may
+        not be able to read the data that this one has written.
+        """
+        is_crash_looping = self.outcome is RevisionOutcome.FAILED and self.baseline is not None
+        return self.outcome is RevisionOutcome.HEALTHY or is_crash_looping

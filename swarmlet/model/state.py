@@ -397,8 +397,8 @@ class ClusterState:
     def has_proven_health(self, deployment: Deployment) -> bool:
         """Return whether a deployment became healthy, and the services that a return to it would start have worked.
 
-        Its status alone does not show that. A rollout completes at once without replicas, and a crash loop can begin
-        after the observation window.
+        Its status alone does not show that. A rollout completes at once without replicas, and a service can roll
+        itself back later.
         """
         if deployment.status is not DeploymentStatus.HEALTHY:
             return False
@@ -413,8 +413,8 @@ class ClusterState:
         revisions = {deployment.changed[name], spec.template.revision()}
         would_start = stored.value.revision not in revisions and bool(spec.replicas or stored.value.spec.replicas)
         entries = (entry.value for entry in self.history.get(stored.value.id, {}).values())
-        outcomes = {entry.outcome for entry in entries if entry.revision in revisions}
-        return would_start and bool(outcomes) and RevisionOutcome.HEALTHY not in outcomes
+        attempts = [entry for entry in entries if entry.revision in revisions]
+        return would_start and bool(attempts) and not any(entry.has_worked for entry in attempts)
 
     def operation_of(self, volume: Volume) -> VolumeOperation | None:
         """Return the unfinished operation that a volume takes part in, if any."""
@@ -466,16 +466,16 @@ class ClusterState:
         return 0 if has_no_tasks else service.spec.replicas
 
     def last_healthy_revision(self, service: ServiceId, excluded_revision: RevisionHash) -> Revision | None:
-        """Return a service's newest healthy revision other than `excluded_revision`, as the target of a rollback.
+        """Return a service's newest revision that has worked, other than `excluded_revision`, as a rollback's target.
 
         A revision is skipped if a later rollout of the same template has failed.
         """
         excluded = {excluded_revision}
         for _, entry in sorted(self.history.get(service, {}).items(), reverse=True):
+            if entry.value.has_worked and entry.value.revision not in excluded:
+                return entry.value
             if entry.value.outcome is RevisionOutcome.FAILED:
                 excluded.add(entry.value.revision)
-            elif entry.value.outcome is RevisionOutcome.HEALTHY and entry.value.revision not in excluded:
-                return entry.value
         return None
 
     def job_runs_of(self, service: ServiceId) -> list[Versioned[JobRun]]:

@@ -182,8 +182,12 @@ def record_rollout_start(
     if previous_entry is not None:
         is_unfinished = previous_entry.value.outcome is RevisionOutcome.ROLLING
         if is_unfinished or previous_outcome is RevisionOutcome.FAILED:
-            outcome_update = previous_entry.build_update(outcome=previous_outcome, reason=why[:REASON_CHARS_MAX])
+            reason = why[:REASON_CHARS_MAX]
+            outcome_update = previous_entry.build_update(outcome=previous_outcome, reason=reason, baseline=None)
             transaction = transaction.merge(outcome_update)
+        elif rollout.rollback and previous_entry.value.outcome is RevisionOutcome.FAILED:
+            # A person has ended its crash loop by a rollback, so no later one may return to it (`has_worked`).
+            transaction = transaction.merge(previous_entry.build_update(baseline=None))
 
     for old in _revisions_to_prune(history):
         transaction = transaction.merge(old.build_delete())
@@ -259,7 +263,7 @@ def _replicas_after_rollback(state: ClusterState, current: Service, spec: Servic
 def _revisions_to_prune(history: History) -> Iterator[Versioned[Revision]]:
     """Yield the oldest revisions, which must be deleted so that the history has room for one more."""
     numbers = sorted(history)
-    healthy_numbers = [number for number in numbers if history[number].value.outcome is RevisionOutcome.HEALTHY]
+    healthy_numbers = [number for number in numbers if history[number].value.has_worked]
     last_healthy_number = max(healthy_numbers, default=0)
     count_with_new_revision = len(numbers) + 1
     excess = max(0, count_with_new_revision - HISTORY_MAX)

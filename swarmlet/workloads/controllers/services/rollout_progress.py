@@ -7,7 +7,7 @@
   returns to the last healthy revision by itself, if its policy says so. A rollback is never rolled back.
 - One crash in the observation window fails a new task, unless starting too early could explain it.
 - A crash loop within `CRASH_LOOP_BLAME_PERIOD_S` of a finished rollout's start marks its revision as failed until the
-  tasks recover. With `on_crash_loop: rollback` it also rolls the revision back.
+  tasks recover. It stays the target of later rollbacks, unless `on_crash_loop: rollback` rolls it back.
 - Canary: the current step limits the updated slots. It is reached when they are all available, and ends after its hold
   time or on manual promotion. With `canary_analysis`, each step must also pass that, even at 100 %.
 - Blue-green: traffic stays with the old revision until every new task is available.
@@ -700,8 +700,7 @@ class RolloutProgress(Struct):
                 return {}  # keep the first reason, or every restart of a task would cause a write
             return {"outcome": RevisionOutcome.FAILED, "reason": self.crash_loop_description[:REASON_CHARS_MAX]}
 
-        # A revision whose tasks recover is healthy again. Otherwise a crash loop caused by a database outage would rule
-        # it out as a rollback target, and the next failed deploy would return to a much older release.
+        # A revision whose tasks recover is healthy again, as after the outage of a database.
         if recorded_outcome is RevisionOutcome.FAILED:
             if self._is_healthy and self.has_recovered:
                 return {"outcome": RevisionOutcome.HEALTHY, "reason": self.rollout.reason}

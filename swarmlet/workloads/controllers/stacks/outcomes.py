@@ -199,10 +199,12 @@ def _find_failure(state: ClusterState, deployment: Deployment, service: Service)
     failure = find_recorded_failure(state, service)
     if failure is None:
         return None
-    # The service's policy decides, unless an earlier deploy began its rollout, so that this one is not to blame.
+    # The service's policy decides, unless this deployment has not begun the rollout, and so is not to blame. An earlier
+    # deploy may have begun it, or the service itself, to return from a failed restart or rotation.
     if failure.cause is Cause.ROLLOUT:
         wants_rollback = service.spec.rollout.update.failure_action is FailureAction.ROLLBACK
-        return build_failure(failure.reason, rolls_back=wants_rollback and name not in deployment.inherited)
+        is_own_rollout = name not in deployment.inherited and rollout is not None and not rollout.rollback
+        return build_failure(failure.reason, rolls_back=wants_rollback and is_own_rollout)
 
     # The service is an init service or a job. Its later runs say nothing about a deployment that was healthy.
     if deployment.status is DeploymentStatus.HEALTHY:

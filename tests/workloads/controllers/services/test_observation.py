@@ -7,6 +7,7 @@ from swarmlet.model.observed import Health, Phase
 from swarmlet.model.revisions import RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.rollout import RolloutPolicy, UpdatePolicy
 from swarmlet.model.spec import DependencyCondition, StackSpec
+from swarmlet.workloads.controllers.services.revision_history import roll_back_service
 from swarmlet.workloads.controllers.services.rollout import observation_window_s
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
@@ -100,7 +101,7 @@ def test_crashes_are_tolerated_twice_while_a_dependency_is_replaced() -> None:
     assert rollout_of(cluster).rollback
 
 
-def test_later_crash_loop_makes_a_revision_no_rollback_target() -> None:
+def test_failed_update_never_skips_the_revision_that_was_in_a_crash_loop() -> None:
     cluster = an_update(a_release("1"), a_release("2"))
     cluster.settle()
 
@@ -110,7 +111,18 @@ def test_later_crash_loop_makes_a_revision_no_rollback_target() -> None:
     cluster.deploy(a_release("3"))
     cluster.reconcile()
     report_ready(cluster, "3", in_observation=True, early_crashes=1, restarts=1)
-    assert rollout_of(cluster).rollback and rollout_of(cluster).revision == cluster.state.history[APP][1].value.revision
+    assert rollout_of(cluster).rollback and rollout_of(cluster).revision == cluster.state.history[APP][2].value.revision
+
+
+def test_revision_that_was_rolled_back_for_a_crash_loop_is_no_rollback_target() -> None:
+    cluster = an_update(a_release("1"), a_release("2"))
+    cluster.settle()
+    report_ready(cluster, "2", crash_looping=True, restarts=4)
+
+    assert cluster.commit(roll_back_service(cluster.state, APP, None, cluster.now))
+    cluster.settle()
+
+    assert cluster.state.last_healthy_revision(APP, rollout_of(cluster).revision) is None
 
 
 def test_revision_is_healthy_again_when_its_crash_loop_ends() -> None:
