@@ -133,15 +133,15 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
         """Return True if the task is ready and its node is alive."""
         return census.is_ready(self.observed, task)
 
-    @cached_property
+    @property
     def volume_relations(self) -> VolumeRelations:
         """The services that mount each volume."""
-        return VolumeRelations.of(self.state)
+        return self.judge.placement.volumes
 
-    @cached_property
+    @property
     def eligibility(self) -> NodeEligibility:
         """The checker of which services may be placed on each node that is up."""
-        return census.build_eligibility(self.reconcile_input, self.volume_relations)
+        return self.judge.placement.eligibility
 
     def nodes_up(self) -> list[Node]:
         """Return the nodes whose committed status is up."""

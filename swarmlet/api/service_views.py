@@ -31,7 +31,7 @@ from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import HTTP_PORTS
-from swarmlet.workloads.controllers.census import Census, list_coming_machines, take_census
+from swarmlet.workloads.controllers.census import Census, list_coming_machines
 from swarmlet.workloads.controllers.convergence import (
     Failed,
     Ready,
@@ -65,8 +65,7 @@ async def service_views(
 
 def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
-    inputs = snapshot.reconcile_input
-    census = take_census(inputs, service, lambda: snapshot.eligibility)
+    census = snapshot.judge.take_census(service)
     state, problem = _derive_state(snapshot, census)
 
     # A service is down if it should serve but has no ready task, unless it is merely starting normally.

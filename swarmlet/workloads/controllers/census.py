@@ -4,8 +4,8 @@ These are facts of one instant. The judge (`convergence`) adds time to them, and
 """
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable
-from functools import cache, partial
+from collections.abc import Container, Iterable
+from functools import cached_property
 
 from msgspec import Struct
 
@@ -78,17 +78,34 @@ class Census(Struct, frozen=True):
         return len(self.wanted) - len(self.current)
 
 
-def take_census(
-    inputs: ReconcileInput, service: Service, get_eligibility: Callable[[], NodeEligibility] | None = None
-) -> Census:
-    """Count a service's tasks.
+class PlacementFacts:
+    """Where services may run, at one revision of the state. Each part is built when it is first needed."""
 
-    Args:
-        get_eligibility: Returns the result of `build_eligibility`, for callers that count many services.
-    """
+    def __init__(self, inputs: ReconcileInput) -> None:
+        self._inputs = inputs
+        self.revision = inputs.state.revision
+
+    @cached_property
+    def volumes(self) -> VolumeRelations:
+        """The services that mount each volume."""
+        return VolumeRelations.of(self._inputs.state)
+
+    @cached_property
+    def eligibility(self) -> NodeEligibility:
+        """The checker of which services may be placed on each node that is up."""
+        inputs = self._inputs
+        level = inputs.state.active_feature_level
+        scheduler_nodes = {}
+        for node in _list_up_nodes(inputs.state):
+            observed = inputs.observed.nodes.get(node.id)
+            scheduler_nodes[node.id] = build_scheduler_node(node, observed, inputs.voters, inputs.now, level)
+        return NodeEligibility(scheduler_nodes, self.volumes.pinned)
+
+
+def take_census(inputs: ReconcileInput, service: Service, facts: PlacementFacts) -> Census:
+    """Count a service's tasks."""
     state = inputs.state
     observed = inputs.observed
-    get_eligibility = get_eligibility or cache(partial(build_eligibility, inputs))
 
     # Stopping or restarting a service raises its `incarnation`, which supersedes its unfinished tasks.
     tasks = [stored.value for stored in state.tasks_of(service.id)]
@@ -99,7 +116,7 @@ def take_census(
     unfinished = [task for task in current if task.id not in completed_ids]
 
     job = job_progress(state, service) if service.spec.job else None
-    desired = job.desired if job else _count_desired(inputs, service, wanted, get_eligibility)
+    desired = job.desired if job else _count_desired(inputs, service, wanted, facts)
     ready_or_completed = [task for task in wanted if task.id in completed_ids or is_ready(observed, task)]
     # A task and its replacement may both be ready; together they fill one slot.
     filled_slots = {slot_key(task, service.spec.mode) for task in ready_or_completed}
@@ -112,7 +129,7 @@ def take_census(
         and updated == len(current) == len(wanted) == desired
         and (rollout is None or rollout.state is RolloutState.DONE)
         and not any(status.in_observation for status in statuses)
-        and not _has_misplaced_tasks(service, current, get_eligibility)
+        and not _has_misplaced_tasks(service, current, facts)
     )
     placement = find_reported_problem(inputs, service.id)
     return Census(
@@ -206,17 +223,6 @@ def list_coming_machines(state: ClusterState, service: ServiceId) -> list[Machin
     return [machine for machine in machines if machine.state in pending_states and service in machine.bought_for]
 
 
-def build_eligibility(inputs: ReconcileInput, volumes: VolumeRelations | None = None) -> NodeEligibility:
-    """Return the checker of which services may be placed on each node that is up."""
-    state = inputs.state
-    level = state.active_feature_level
-    scheduler_nodes = {}
-    for node in _list_up_nodes(state):
-        observed = inputs.observed.nodes.get(node.id)
-        scheduler_nodes[node.id] = build_scheduler_node(node, observed, inputs.voters, inputs.now, level)
-    return NodeEligibility(scheduler_nodes, (volumes or VolumeRelations.of(state)).pinned)
-
-
 def list_eligible_nodes(
     state: ClusterState, eligibility: NodeEligibility, service: Service, has_task: Container[NodeId] = ()
 ) -> list[NodeId]:
@@ -256,23 +262,21 @@ def _has_slot(inputs: ReconcileInput, task: Task) -> bool:
     return not is_away or _has_completed(inputs.observed, task)
 
 
-def _count_desired(
-    inputs: ReconcileInput, service: Service, wanted: list[Task], get_eligibility: Callable[[], NodeEligibility]
-) -> int:
+def _count_desired(inputs: ReconcileInput, service: Service, wanted: list[Task], facts: PlacementFacts) -> int:
     """Return the service's replica count, or for a global service the number of nodes that should have a task."""
     if service.spec.mode is ServiceMode.REPLICATED or service.is_stopped or service.is_skipped:
         return inputs.state.desired_replicas_of(service)
     # A node with a completed task still counts after it has become ineligible, for example by a drain.
     finished_nodes = {task.node for task in wanted if _has_completed(inputs.observed, task)}
-    eligible_nodes = list_eligible_nodes(inputs.state, get_eligibility(), service, {task.node for task in wanted})
+    eligible_nodes = list_eligible_nodes(inputs.state, facts.eligibility, service, {task.node for task in wanted})
     return len(finished_nodes.union(eligible_nodes))
 
 
-def _has_misplaced_tasks(service: Service, tasks: list[Task], get_eligibility: Callable[[], NodeEligibility]) -> bool:
+def _has_misplaced_tasks(service: Service, tasks: list[Task], facts: PlacementFacts) -> bool:
     """Return whether a task violates the current placement constraints, which the leader may not have seen yet."""
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return False
-    return any(get_eligibility().misplacement_reason(service.id, service.spec, task.node) for task in tasks)
+    return any(facts.eligibility.misplacement_reason(service.id, service.spec, task.node) for task in tasks)
 
 
 def _still_runs(observed: ObservedState, task: Task) -> bool:

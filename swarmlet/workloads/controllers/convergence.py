@@ -20,7 +20,7 @@ failed requests can overrule ready tasks.
 
 from collections.abc import Iterator
 from enum import Enum, auto
-from functools import cache, cached_property, partial
+from functools import cached_property
 from math import inf
 
 from msgspec import Struct
@@ -40,7 +40,7 @@ from swarmlet.model.volume_claims import claims_of, list_replicas
 from swarmlet.workloads.admission.volumes import find_volumes_named
 from swarmlet.workloads.controllers.census import (
     Census,
-    build_eligibility,
+    PlacementFacts,
     find_current_rollout,
     list_coming_machines,
     list_named_services,
@@ -117,12 +117,23 @@ class Judge:
 
     def __init__(self, inputs: ReconcileInput) -> None:
         self.inputs = inputs
-        self.get_eligibility = cache(partial(build_eligibility, inputs))
+        self._placement = PlacementFacts(inputs)
         self._case = _Case(self)
+
+    @property
+    def placement(self) -> PlacementFacts:
+        """The facts of the state's present revision. A live state may advance between two verdicts."""
+        if self._placement.revision != self.inputs.state.revision:
+            self._placement = PlacementFacts(self.inputs)
+        return self._placement
+
+    def take_census(self, service: Service) -> Census:
+        """Count a service's tasks."""
+        return take_census(self.inputs, service, self.placement)
 
     def decide(self, service: Service) -> Verdict:
         """Return whether a service has come up. A reason does not repeat the service's name."""
-        return self.decide_census(take_census(self.inputs, service, self.get_eligibility))
+        return self.decide_census(self.take_census(service))
 
     def decide_census(self, census: Census) -> Verdict:
         """Return the result of `decide`, for a caller that has already counted the tasks."""
@@ -375,7 +386,7 @@ class _Case:
     def __init__(self, judge: Judge) -> None:
         self._inputs = judge.inputs
         self._state = judge.inputs.state
-        self._get_eligibility = judge.get_eligibility
+        self._placement = judge.placement
         self.revision = self._state.revision
         self.has_met_cycle = False
         """Whether its verdicts depend on the service that was tried first, and so hold for no other."""
@@ -404,7 +415,7 @@ class _Case:
             return Ready()
         if dependency.id not in self._verdicts:
             for service in self._list_untried(dependency):
-                self.try_service(take_census(self._inputs, service, self._get_eligibility))
+                self.try_service(take_census(self._inputs, service, self._placement))
         return self._verdicts[dependency.id]
 
     def _list_untried(self, dependency: Service) -> list[Service]:

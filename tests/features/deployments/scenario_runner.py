@@ -6,7 +6,7 @@ A file has commands, each followed by its expected output, which is indented. Li
     tasks IMAGE BEHAVIOUR      what the image's tasks do from now on (see `Scenario._advance`); by default they work
     deploy SERVICE [; ...]     a service is IMAGE with options (see `parse_service`)
     scale SERVICE COUNT | stop SERVICE | start SERVICE | restart SERVICE | resume SERVICE | cancel NUMBER
-    node NAME down|up
+    node NAME down|up | node NAME joins with COUNT MiB
     elect NAME                 another node leads, and knows only the stored state and the gossip
     wait DURATION              print each change of a deployment with its time, and then the images that serve
 """
@@ -60,6 +60,8 @@ class Scenario(Releases):
                 self.cancel(int(number))
             case ["node", name, ("down" | "up") as condition]:
                 self.set_liveness(name, Liveness.DEAD if condition == "down" else Liveness.ALIVE)
+            case ["node", name, "joins", "with", memory_mib, "MiB"]:
+                self.add_node(name, int(memory_mib))
             case ["elect", name]:
                 self.leader = NodeId(name)
                 self._passes = IncrementalReconciler()
@@ -183,6 +185,14 @@ def parse_service(text: str) -> ServiceSpec:
         fields["mode"] = ServiceMode.GLOBAL
     if zone := options.pop("zone", ""):
         fields["placement"] = Placement(constraints=(Constraint(attribute="node.labels.zone", value=zone),))
+    if per_node := options.pop("per_node", ""):
+        fields["placement"] = Placement(per_node_max=int(per_node))
+    if options.pop("stop_first", None) is not None:
+        fields["rollout"] = rollout.with_stop_first_order()
+    if options.pop("canary", None) is not None:
+        fields["rollout"] = rollout.model_copy(update={"canary": Canary(steps=(30, 100), hold_s=10)})
+    if options.pop("blue_green", None) is not None:
+        fields["rollout"] = rollout.model_copy(update={"blue_green": True})
     if options.pop("analysed_canary", None) is not None:
         canary = Canary(steps=(30,), hold_s=300, analysis=CanaryAnalysis())
         fields["rollout"] = rollout.model_copy(update={"canary": canary})

@@ -14,6 +14,7 @@ from swarmlet.cli.output import ProgressPrinter
 from swarmlet.features.clones.lifecycle import find_unready_service
 from swarmlet.features.deployments.core.obstacles import find_start_failure
 from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import Phase, ServiceProblem
@@ -206,3 +207,16 @@ def test_a_failure_reaches_the_end_of_a_chain_that_is_longer_than_the_stack_of_c
     verdict = Judge(scenario.inputs).decide(get_app(scenario))
 
     assert isinstance(verdict, Failed) and verdict.cause is Cause.DEPENDENCY
+
+
+def test_one_judge_follows_a_live_state_in_which_a_node_has_joined() -> None:
+    scenario = play("deploy app:1 global | wait 5s")
+    inputs = scenario.inputs
+    judge = Judge(inputs)
+    joined = inputs.state.nodes[NodeId("n1")].value.model_copy(update={"id": NodeId("n4"), "name": "n4"})
+    assert judge.take_census(get_app(scenario)).desired == 3
+
+    inputs.state.put(joined.key, encode(joined), inputs.state.revision + 1)
+
+    assert judge.placement.eligibility.accepts_new_tasks(joined.id, get_app(scenario).spec) is False  # no gossip yet
+    assert judge.take_census(get_app(scenario)).desired == 4

@@ -11,12 +11,13 @@ The steps, in order:
 """
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NO_NODE, NodeId, TaskId
 from swarmlet.model.objects import NodeStatus, Service, StopCode
+from swarmlet.model.revisions import NO_REVISION
 from swarmlet.model.spec import ServiceMode
 from swarmlet.model.transaction import Versioned
 from swarmlet.workloads.controllers.convergence import describe_task_failure
@@ -204,7 +205,8 @@ def _start_plan(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan
         newest_by_slot[slot_key(record.task, mode)] = record
 
     desired_slots = _list_desired_slots(view, service)
-    progress = RolloutProgress.load_or_start(view, versioned, len(desired_slots))
+    excused_count = _count_excused_slots(view, service, desired_slots, newest_by_slot)
+    progress = RolloutProgress.load_or_start(view, versioned, len(desired_slots) - excused_count)
     plan = ServicePlan(
         service=service,
         service_guard=versioned.unchanged_precondition,
@@ -221,6 +223,32 @@ def _start_plan(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan
     if lost.keeping_slot:  # these tasks are not replaced yet, because their nodes may still return
         plan.report.add_message(silence.describe_awaited_tasks(view, service, lost.keeping_slot))
     return plan
+
+
+def _count_excused_slots(
+    view: ClusterView, service: Service, desired_slots: Sequence[SlotKey], newest_tasks: Mapping[SlotKey, TaskRecord]
+) -> int:
+    """Count the nodes on which a global service's last working revision was due too, but got no task.
+
+    Such a node lacks room whatever the release. The rollout neither waits for it nor counts it as unavailable. It
+    still gets a task as soon as it has room.
+    """
+    if service.spec.mode is not ServiceMode.GLOBAL:
+        return 0
+    empty_node_ids = []
+    for slot in desired_slots:
+        last_task = newest_tasks.get(slot)
+        if last_task is None or last_task.task.stop_code is StopCode.PREEMPTED:
+            _, node_id = slot
+            empty_node_ids.append(node_id)
+    if len(empty_node_ids) in (0, len(desired_slots)):
+        return 0  # a release must run somewhere to prove itself
+
+    # The current revision counts too, since a rollback returns to it.
+    earlier = view.state.last_healthy_revision(service.id, NO_REVISION)
+    if earlier is None or earlier.spec.mode is not ServiceMode.GLOBAL:
+        return 0
+    return sum(view.eligibility.allows_service(view.nodes[node_id].node, earlier.spec) for node_id in empty_node_ids)
 
 
 def _select_kept_tasks(view: ClusterView, plan: ServicePlan) -> dict[SlotKey, list[TaskRecord]]:

@@ -74,6 +74,7 @@ class RolloutProgress(Struct):
     view: ClusterView
     service: Versioned[Service]
     desired_replicas: int
+    """The slots that the rollout must fill. A global service's nodes that never had room for it are left out."""
     rollout: Rollout
     """The rollout record as it will be after this pass."""
     rollback_transaction: Transaction | None = None
@@ -361,7 +362,7 @@ class RolloutProgress(Struct):
         if canary is None or self.rollout.rollback or self.rollout.step >= len(canary.steps):
             return ""
         # A step that waits for a person or for requests may be of any age, so its age proves nothing.
-        if canary.hold_s is None or canary.analysis is not None:
+        if canary.hold_s is None or self._canary_verdict().blocking_reason:
             return ""
 
         new_tasks = [slot.new_task for slot in slots if slot.new_task is not None]
@@ -375,7 +376,9 @@ class RolloutProgress(Struct):
         # The step would have ended by then, had its tasks stayed ready for one hold time.
         overdue_at = counted_from + spec.rollout.deadline_s + sum_declared_waits_s(spec)
         for record in new_tasks:
-            if task_changed_at(self.view, record) > overdue_at:
+            # After a wait for requests, an earlier lapse may be the only one. A further lapse is needed then.
+            has_lapsed = canary.analysis is None or record.readiness is TaskReadiness.UNREADY
+            if has_lapsed and task_changed_at(self.view, record) > overdue_at:
                 node_name = self.view.node_name(record.task.node)
                 return f"{node_name}: task {record.id} does not stay ready for the canary's hold of {canary.hold_s:g} s"
         return ""

@@ -39,7 +39,7 @@ def stop_next_batch(view: ClusterView, plan: ServicePlan, context: RolloutContex
             return
 
     # Choose the tasks to stop, within the disruption budget: at most `max_unavailable` replicas may be down at a time.
-    budget = DisruptionBudget.from_slots(plan.service.spec.max_unavailable, slots, plan.desired_replicas)
+    budget = DisruptionBudget.from_slots(plan.service.spec.max_unavailable, slots, context.desired_replicas)
     candidate_slots = [slot for slot in slots if _may_rollout_stop(view, plan.service, slot)]
     tasks_to_stop: list[TaskRecord] = []
     for slot in rollout.next_slots_to_update(view, slots, context, candidate_slots):

@@ -13,7 +13,7 @@ from swarmlet.model.deployments import (
 )
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
-from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome
+from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome, RolloutState
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
@@ -24,6 +24,7 @@ from swarmlet.workloads.controllers.convergence import (
     Failed,
     Judge,
     Ready,
+    Verdict,
     Wait,
     Waiting,
     find_recorded_failure,
@@ -118,7 +119,7 @@ def judge_deployment(inputs: ReconcileInput, deployment: Deployment) -> Outcome:
         verdict = judge.decide(service)
         if isinstance(verdict, Waiting) and verdict.kind is Wait.START:
             stopped_names.append(service.spec.name)
-        elif not isinstance(verdict, Ready):
+        elif not isinstance(verdict, Ready) and not _only_lacks_room(judge, deployment, service, verdict):
             open_verdicts[service.spec.name] = verdict
 
     failed_names = [name for name, verdict in open_verdicts.items() if _is_decisive(judge, deployment, name, verdict)]
@@ -132,6 +133,21 @@ def judge_deployment(inputs: ReconcileInput, deployment: Deployment) -> Outcome:
     if stopped_names:
         return Outcome(DeploymentStatus.NOT_STARTED, f"stopped: {', '.join(stopped_names)}")
     return Outcome(DeploymentStatus.HEALTHY)
+
+
+def _only_lacks_room(judge: Judge, deployment: Deployment, service: Service, verdict: Verdict) -> bool:
+    """Return whether a deployment's revision has rolled out and serves, but a further task fits nowhere.
+
+    A node without room has joined, or one has failed. The service reports that, and no other release would cure it.
+    """
+    is_unplaced = isinstance(verdict, Failed) and verdict.cause is Cause.PLACEMENT
+    if not is_unplaced or service.spec.name not in deployment.changed:
+        return False
+    census = judge.take_census(service)
+    rollout = census.rollout
+    if rollout is None or rollout.state is not RolloutState.DONE or rollout.replicas != service.spec.replicas:
+        return False
+    return census.updated > 0
 
 
 def _calls_for_rollback(state: ClusterState, deployment: Deployment, name: str, verdict: Waiting | Failed) -> bool:

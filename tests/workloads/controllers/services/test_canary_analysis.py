@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.observed import CanaryCounts
+from swarmlet.model.observed import CanaryCounts, Health, Phase
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.rollout import Canary, CanaryAnalysis, FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.workloads.controllers.services import revision_history
@@ -110,3 +110,37 @@ def test_failure_action_continue_does_not_promote_a_bad_canary() -> None:
 
 def test_a_service_without_tasks_waits_for_no_requests() -> None:
     assert at_first_step(replicas=0).state.rollouts[APP].value.state is RolloutState.DONE
+
+
+def lapse(cluster: FakeCluster) -> None:
+    """Make the canary unready for a moment, if it still runs."""
+    canaries = [task for task in cluster.ready() if task.template.image == "web:2"]
+    for health in (Health.UNKNOWN, Health.HEALTHY):
+        for task in canaries:
+            cluster.publish(task, Phase.RUNNING, health, unready=health is Health.UNKNOWN)
+        cluster.reconcile()
+
+
+def test_a_canary_with_enough_requests_fails_if_it_keeps_restarting_its_hold() -> None:
+    cluster = at_first_step()
+    lapse(cluster)
+    report(cluster, "n1", 1_000)
+
+    for _ in range(60):
+        cluster.now += HOLD_S - 5
+        lapse(cluster)
+    cluster.settle()
+
+    assert updated(cluster) == 0
+    assert "does not stay ready" in cluster.state.rollouts[APP].value.reason
+
+
+def test_one_lapse_does_not_fail_a_canary_that_has_waited_long_for_requests() -> None:
+    cluster = at_first_step()
+    cluster.now += 8 * 3600
+    lapse(cluster)
+
+    report(cluster, "n1", 1_000)
+    hold(cluster)
+
+    assert updated(cluster) == 2
