@@ -218,3 +218,21 @@ def test_an_obstacle_that_appears_during_the_upgrade_takes_all_nodes_back(lab: L
     refusal = start_upgrade(lab, options="")
     assert "Nothing was changed" in refusal and refusal.endswith("failed")
     assert get(first, "upgrade")["problem"].split(": ", 1)[1] in " ".join(refusal.split())
+
+
+def test_the_status_is_a_rollback_if_no_new_agent_starts(lab: Lab, servers: list[Server]) -> None:
+    only_old_code = f"test -e {DROP_IN} || test /opt/swarmlet/current -ef /opt/swarmlet/releases/{lab.old_release}"
+    for server in servers:
+        drop_in = server.path(DROP_IN).with_name("broken.conf")
+        drop_in.parent.mkdir(exist_ok=True)
+        drop_in.write_text(f"[Service]\nExecStartPre=/bin/sh -c '{only_old_code}'\n")
+    run_on_all(servers, "systemctl daemon-reload")
+
+    output = start_upgrade(lab, options="")
+
+    assert "the new agents did not start" in output and output.endswith("failed")
+    assert eventually("all servers run one version", lambda: find_version(lab), DEADLINE_S, 1) == lab.old_release
+    assert get(servers[0], "upgrade")["state"] == "succeeded", "the old version's record"
+    new_cli = f"/opt/swarmlet/releases/{lab.new_release}/bin/swarmlet"
+    status = json.loads(servers[0].run(f"{new_cli} cluster upgrade --status --output json"))
+    assert status["state"] == "rolled-back" and "did not start" in status["problem"]

@@ -1,6 +1,7 @@
 """`swarmlet cluster upgrade`: upgrade all nodes, one at a time."""
 
 import time
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -23,6 +24,7 @@ from swarmlet.client import ApiClient, ApiError
 from swarmlet.client.errors import is_transient_error
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.machines.endpoints import ABORT_UPGRADE, GET_RELEASES, GET_UPGRADE, PLAN_UPGRADE, START_UPGRADE
+from swarmlet.model.releases.upgrades import UpgradeState
 
 if TYPE_CHECKING:
     from swarmlet.features.machines.release import Release
@@ -62,6 +64,7 @@ def upgrade(
     view = client.call(GET_UPGRADE)
     needs_migration = False
     if status or (abort and dry_run):
+        view = _verify_success(client, view)
         print_result(view, _describe(view))
         return
     if abort:
@@ -166,12 +169,35 @@ def _follow_migration(client: ApiClient, installed: "UpgradeView") -> "UpgradeVi
     progress.update(RESTARTING)
     for is_old, view, nodes in filter(None, poll_until_timeout(poll, MIGRATION_WAIT_S, progress)):
         releases = {node.release for node in nodes}
-        if view.problem or (not is_old and releases == {installed.release.id}):
-            return view
-        if is_old and releases.isdisjoint({installed.release.id, ""}):
-            raise ActionFailed("UpgradeFailed", "the new agents did not start: see 'journalctl -u swarmlet' on a node")
+        outcome = _correct_old_record(view, nodes) if is_old else view
+        if outcome.problem or (not is_old and releases == {installed.release.id}):
+            return outcome
         time.sleep(POLL_PAUSE_S)
     raise ActionFailed("UpgradeUnfinished", "not all agents have restarted: see 'journalctl -u swarmlet' on each node")
+
+
+def _verify_success(client: ApiClient, view: "UpgradeView") -> "UpgradeView":
+    """Return an upgrade's true state, also if agents of version 1 respond."""
+    from swarmlet.migrations.v1 import running
+
+    if view.state is not UpgradeState.SUCCEEDED or not running.is_running(client):
+        return view
+    return _correct_old_record(view, client.call(PLAN_UPGRADE).nodes)
+
+
+def _correct_old_record(view: "UpgradeView", nodes: "Sequence[UpgradeNodeView]") -> "UpgradeView":
+    """Return a success that version 1 has recorded as a rollback, if the nodes that respond have gone back since.
+
+    That version records the success before the new agents start. Without a majority, they cannot correct the record.
+    """
+    releases = {node.release for node in nodes if node.release}
+    if view.state is not UpgradeState.SUCCEEDED or view.release is None or not releases or view.release.id in releases:
+        return view
+    problem = (
+        f"the upgrade to {view.release.id} was rolled back: the new agents did not start; "
+        "see 'journalctl -u swarmlet' on a node"
+    )
+    return view.model_copy(update={"state": UpgradeState.ROLLED_BACK, "problem": problem})
 
 
 def _describe(view: "UpgradeView") -> str:
