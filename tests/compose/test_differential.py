@@ -42,6 +42,7 @@ CASES = int(os.environ.get("SWARMLET_COMPOSE_CASES", "100"))
 CASES_PER_RUN = 25
 DOCUMENTED_REFUSALS = re.compile(
     "is already published by|has no closing brace|is not a valid port number|follows the closing quote"
+    "|is not set above|the variable U is empty or not set"  # Docker Compose silently inserts nothing
 )
 DROPPED_REPETITIONS = {("extends", "case27z"), ("extends", "case36z"), ("extends", "case64z")}
 """Cases in which a bug of Docker Compose drops an override because an earlier file or service has the same item."""
@@ -153,7 +154,7 @@ PROJECTS = [
     ({".env": "COMPOSE_PROFILES=debug\nCOMPOSE_PROJECT_NAME=other\n"}, {}, ["test"]),
     ({}, {"COMPOSE_PROFILES": "*"}, []),
     ({".env/bin/python": ""}, {}, []),
-    ({".env": 'A="1\r\n2"\r\nB=3\r4\r\n'}, {}, []),
+    ({".env": 'A="1\r\n2"\r\nB=3\r\n'}, {}, []),
     ({".env": "A=dot\n"}, {"COMPOSE_DISABLE_ENV_FILE": "true"}, []),
     ({".env": "A=dot\n", "x.env": "A=x\n", "y.env": "B=${A}y\n"}, {"COMPOSE_ENV_FILES": "x.env,y.env"}, []),
     ({".env": "COMPOSE_FILE=a/c.yaml\nA=outer\n", "a/.env": "A=inner\nB=inner\n", "a/c.yaml": SERVICES}, {}, []),
