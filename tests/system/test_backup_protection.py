@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from lab import disk
-from lab.cluster import Cluster, cluster, eventually
+from lab.cluster import Cluster, NotYet, cluster, eventually
 from lab.ledger import DATA, PASSWORD
 from lab.volumes import SHORT_LEASE, boot, read_marker, volume_cluster, volumes_directory
 from lab.workspace import run
 from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, host_of, image_store, output
 from tests.system.recorded_writes import DATABASES, SECOND, read_rows, run_client
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.parts(4)]
 
 POSTGRES, REDIS = DATABASES["postgres"], DATABASES["redis"]
 BACKED_UP: dict[str, Any] = {"x-swarmlet": {"backup": {}}}
@@ -54,14 +54,12 @@ def backups_of(shop: Stack, volume: str = "data") -> dict[str, Any]:
     return dict(shop.cluster.alive()[0].get(f"/v1/volume-backups/shop_{volume}"))
 
 
-def wait_for_first_backup(shop: Stack) -> dict[str, Any]:
-    def find() -> dict[str, Any] | None:
+def wait_for_first_backup(shop: Stack, *also: str) -> dict[str, Any]:
+    def find() -> dict[str, Any]:
         view = backups_of(shop)
-        return (
-            view
-            if view["state"] in ("ok", "partial", "suspect", "failed") and view["cluster_state"] == "saved"
-            else None
-        )
+        if view["state"] not in ("ok", "partial", "suspect", "failed", *also) or view["cluster_state"] != "saved":
+            raise NotYet(view)
+        return view
 
     return dict(eventually("the first backup has been tested", find, 3 * WITHIN_S, 0.5))
 
@@ -235,7 +233,8 @@ def test_a_stack_is_restored_from_its_own_repository_with_an_empty_cache(shop: S
     services = {"app": app | {"volumes": ["data:/data", "cache:/cache"]}}
     volumes = {"data": {"x-swarmlet": {"backup": {"repository": "usb"}}}, "cache": {"x-swarmlet": {"backup": False}}}
     shop.deploy(services, **volumes)
-    wait_for_first_backup(shop)
+    # The lab's directory is on the volume's own disk.
+    assert "are on one disk" in wait_for_first_backup(shop, "degraded")["problem"]
     assert "and kept" not in output(shop.cli("rm", "shop", "--volumes", "--force", "--dry-run"))
     shop.remove("--volumes")
     assert "risk starts-empty:shop_data (needs approval)" in output(shop.deploy(services, verb="plan", **volumes))
