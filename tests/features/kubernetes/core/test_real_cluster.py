@@ -101,7 +101,7 @@ def validate(kubernetes: Kubernetes, text: str) -> None:
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: str(path.parent.relative_to(ROOT)))
 def test_the_api_server_accepts_an_example(kubernetes: Kubernetes, path: Path) -> None:
     arguments = f"kubernetes export -f {path} --registry r.example --certificate-issuer acme --allow-unprotected"
-    done = CliRunner().invoke(app, arguments, env={"DB_PASSWORD": "x"}, catch_exceptions=False)
+    done = CliRunner().invoke(app, arguments, env={"DB_PASSWORD": "x", "RELEASE": "1"}, catch_exceptions=False)
 
     validate(kubernetes, done.stdout)
 
