@@ -99,6 +99,13 @@ def test_a_fix_repeats_no_pass_and_failures_come_last(record: Record) -> None:
     assert select_next(units, Record(record.path), a_code("new", units)) == [[missing], [failed]]
 
 
+def test_modules_that_have_never_passed_anywhere_come_first(tmp_path: Path) -> None:
+    units = measured, unmeasured = list(map(a_unit, "ab"))
+    Durations(tmp_path / "durations").refresh(units, {measured: 90})
+
+    assert Durations(tmp_path / "durations").split_unmeasured(units) == [[unmeasured], [measured]]
+
+
 def test_passes_on_earlier_code_are_repeated_oldest_first_when_nothing_else_is_left(record: Record) -> None:
     units = present, recent, oldest = list(map(a_unit, "abc"))
     record.add(a_result(present, Outcome.PASSED, "new", day=3))

@@ -40,7 +40,8 @@ def resume(all_units: Sequence[Unit], record: Record, arguments: argparse.Namesp
     if not arguments.dry_run:
         # The longest start first, so that no worker is left with one at the end.
         longest_first = sorted(units, key=lambda unit: -durations.find(unit).seconds)
-        _run_batches(select_next(longest_first, record, read_code()), units, record, arguments)
+        first_batch, *later_batches = select_next(longest_first, record, read_code())
+        _run_batches([*durations.split_unmeasured(first_batch), *later_batches], units, record, arguments)
         durations.refresh(all_units, _list_measurements(all_units, record))
 
     summary = Summary(units, record, read_code())

@@ -39,6 +39,15 @@ class Durations:
     def find(self, unit: Unit) -> Duration:
         return self._rows.get(unit.key) or estimate(unit)
 
+    def split_unmeasured(self, units: Sequence[Unit]) -> list[list[Unit]]:
+        """Return the units that have never been measured, and then the others.
+
+        Only a pass is measured, and the table is committed. So even a new checkout knows which have never passed.
+        """
+        unmeasured = [unit for unit in units if not self.find(unit).is_measured]
+        measured = [unit for unit in units if self.find(unit).is_measured]
+        return [unmeasured, measured]
+
     def refresh(self, units: Sequence[Unit], measured_s: Mapping[Unit, float]) -> None:
         """Rewrite the table with the new measurements, and with a row for each of `units` and no other."""
         rows = {}
