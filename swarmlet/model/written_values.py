@@ -7,7 +7,9 @@ stored, is hidden.
 """
 
 import re
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
 from urllib.parse import unquote
 
 from typing_extensions import override
@@ -15,6 +17,12 @@ from typing_extensions import override
 _YAML_SUFFIXES = (".yaml", ".yml", ".json")
 _SERVICES_KEY = re.compile(r"""(?m)(^|[{,]) *["']?services["']? *:""")
 _WORD_CHARACTER = re.compile(r"\w")
+_BREAKS = r"""\s"'{\[,:="""
+_NAME_BREAK = re.compile(f"[{_BREAKS}]")
+_ASSIGNMENT = re.compile(
+    rf"""(?<![^{_BREAKS}])(?P<word>[^{_BREAKS}]++)["']?[ \t]*+[:=](?=(?P<spaces>[ \t]*+)(?P<quote>["']?))"""
+)
+_VALUE_END = re.compile(r"""["']?[ \t]*+(?:[\r\n,}\]#]|$)""")
 OCCURRENCES_MAX = 1_000
 """How many places of a text are examined. A value that is not found in these is hidden."""
 
@@ -29,15 +37,31 @@ class WrittenValues:
         """Return whether a file gives this value to the variable or label with this name."""
         if "\n" in value:
             return self.has_text(value)
-        assignment = re.compile(
-            rf"""{re.escape(name)}["']?[ \t]*[:=][ \t]*["']?(?:{_match_escaped(value)})["']?[ \t]*(?:[\r\n,}}\]#]|$)"""
-        )
-        return self._has_match(assignment)
+        last_word = _NAME_BREAK.split(name)[-1]
+        written_value = _double_dollars(value)
+        for assignment in self._assignments.get(last_word, [])[:OCCURRENCES_MAX]:
+            name_start = assignment.end("word") - len(name)
+            if name_start < 0 or not self._text.startswith(name, name_start) or self._is_within_word(name_start):
+                continue
+            # The value may itself begin with the spaces or the quote.
+            for value_start in (assignment.end(), assignment.end("spaces"), assignment.end("quote")):
+                value_end = value_start + len(written_value)
+                if self._text.startswith(written_value, value_start) and _VALUE_END.match(self._text, value_end):
+                    return True
+        return False
+
+    @cached_property
+    def _assignments(self) -> dict[str, list[re.Match[str]]]:
+        """The places where a value follows a name, by the name's last word. A service may have thousands."""
+        assignments = defaultdict(list)
+        for assignment in _ASSIGNMENT.finditer(self._text):
+            assignments[assignment["word"]].append(assignment)
+        return assignments
 
     def has_text(self, value: str) -> bool:
         """Return whether a file has each line of a value, and not merely as a part of a longer word."""
         lines = filter(None, map(str.strip, value.splitlines()))
-        return all(self._has_match(re.compile(rf"(?:{_match_escaped(line)})(?!\w)")) for line in lines)
+        return all(map(self._has_line, lines))
 
     def has_path(self, path: str) -> bool:
         """Return whether a file has each segment of a URL's path, with or without its percent-encoding."""
@@ -48,17 +72,28 @@ class WrittenValues:
         """Whether there is any file."""
         return bool(self._text)
 
-    def _has_match(self, pattern: re.Pattern[str]) -> bool:
-        # The start of a word is checked here, because a lookbehind would disable the fast search for a literal prefix.
-        for _, match in zip(range(OCCURRENCES_MAX), pattern.finditer(self._text), strict=False):
-            if match.start() == 0 or not _WORD_CHARACTER.match(self._text, match.start() - 1):
+    def _has_line(self, line: str) -> bool:
+        written_line = _double_dollars(line)
+        start = -1
+        for _ in range(OCCURRENCES_MAX):
+            start = self._text.find(written_line, start + 1)
+            if start < 0:
+                return False
+            if not self._is_within_word(start) and not _WORD_CHARACTER.match(self._text, start + len(written_line)):
                 return True
         return False
+
+    def _is_within_word(self, position: int) -> bool:
+        return position > 0 and _WORD_CHARACTER.match(self._text, position - 1) is not None
 
 
 class _AllValues(WrittenValues):
     @override
-    def _has_match(self, pattern: re.Pattern[str]) -> bool:
+    def has_setting(self, name: str, value: str) -> bool:
+        return True
+
+    @override
+    def _has_line(self, line: str) -> bool:
         return True
 
 
@@ -77,6 +112,6 @@ def select_compose_files(files: Mapping[str, str], top_level_names: Collection[s
     return compose_files
 
 
-def _match_escaped(value: str) -> str:
-    """Return a pattern for a value as Compose has it written: with each `$` doubled."""
-    return re.escape(value.replace("$", "$$"))
+def _double_dollars(value: str) -> str:
+    """Return a value as a Compose file has it written."""
+    return value.replace("$", "$$")
