@@ -328,6 +328,7 @@ def a_reconciler(
         volumes=None,
         is_proven=lambda _task: False,
         observation_s=lambda _task: 0.0,
+        is_on_trial=lambda _task: False,
         is_start_owed=lambda task: task.resumptions > 0,
         record_start=lambda _task: None,
         provide_template=lambda task: _return(task.template),

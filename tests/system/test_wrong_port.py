@@ -75,6 +75,8 @@ def test_wrong_port_is_rolled_back_soon_and_fails_a_first_deploy() -> None:
         lab.deploy("shop", a_site("shop", "8080"))
         lab.deploy("first", a_site("first", "8080"))
         lab.deploy("local", a_site("local", "127.0.0.1:80", healthcheck={"test": ["CMD", "true"]}))
+        published = {"ports": ["6980:80"], "healthcheck": {"test": ["CMD", "true"]}, "x-swarmlet": {}}
+        lab.deploy("checked", a_site("checked", "8080", **published))
         lab.deploy("bare", a_site("bare", "80", healthcheck={"test": ["CMD", "no-such-program"]}))
 
         eventually("the rollback", lambda: (service("shop")["rollout"] or {}).get("rollback"), FAILURE_TIMEOUT_S, 1.0)
@@ -82,7 +84,13 @@ def test_wrong_port_is_rolled_back_soon_and_fails_a_first_deploy() -> None:
         eventually("the old release serves", lambda: service("shop")["state"] == "healthy", 60, 1.0)
         assert service("shop")["revision"] == working_revision
 
-        for stack, evidence in (("first", EVIDENCE), ("local", "only on loopback"), ("bare", "missing from the image")):
+        evidence_by_stack = {
+            "first": EVIDENCE,
+            "local": "only on loopback",
+            "bare": "missing from the image",
+            "checked": "listens on 8080, but its entry in 'ports' needs port 80",
+        }
+        for stack, evidence in evidence_by_stack.items():
             eventually(f"{stack} fails", lambda stack=stack: service(stack)["state"] == "failing", 20, 1.0)
             view = service(stack)
             assert (view["status"], view["ready"]) == ("down", 0)

@@ -60,7 +60,7 @@ from swarmlet.node.traffic import TrafficWatches
 from swarmlet.node.unenforced_policy import reject_isolated_service, unenforced_policy_problems
 from swarmlet.workloads.controllers.addresses import subnet_exhaustion_warnings
 from swarmlet.workloads.controllers.scaling.scale_to_zero import is_scale_from_zero_task
-from swarmlet.workloads.controllers.services.rollout import observation_window_s
+from swarmlet.workloads.controllers.services.rollout import is_on_trial, observation_window_s
 
 LEADER_RETRY_S = 0.2
 LEADER_WAIT_S = 10.0
@@ -148,6 +148,7 @@ class TasksComponent(AgentComponent):
             # observation window, in which a newly ready task is watched for crashes.
             is_proven=lambda task: is_scale_from_zero_task(cluster.state, task),
             observation_s=self._compute_observation_s,
+            is_on_trial=lambda task: is_on_trial(self._cluster.state, task),
             is_start_owed=self._resumptions.is_start_owed,
             record_start=self._resumptions.record_start,
             provide_template=self._secrets.templates.decrypt_template,

@@ -42,6 +42,8 @@ class TaskAssigned(Struct, frozen=True):
     restriction: Restriction | None = None
     is_start_owed: bool = False
     """The task was resumed, and no agent has started its container since."""
+    is_on_trial: bool = False
+    """The task's revision is being rolled out, so that a stricter check fails a release and not a running service."""
 
 
 class ContainerListed(Struct, frozen=True):

@@ -44,6 +44,13 @@ class ImplicitTcpCheck(HealthCheck):
     """A wait for a port to open: that of a route, or the first port of a task without a health check."""
 
 
+class PublishedPortCheck(ImplicitTcpCheck):
+    """A wait for the first published port of a new release that passes its health check.
+
+    The port may be unused, so the wait also ends if the task is not found elsewhere (`misconfiguration`).
+    """
+
+
 def effective_health_check(
     template: TaskTemplate, settings: NodeSettings, image_check: HealthCheck | None = None
 ) -> HealthCheck | None:
@@ -75,6 +82,20 @@ def list_readiness_checks(
     if template.readiness is not None:
         checks.append(template.readiness)
     return checks
+
+
+def find_published_port_check(
+    template: TaskTemplate, settings: NodeSettings, health_check: HealthCheck | None
+) -> PublishedPortCheck | None:
+    """Return the check for a task that is reached by published ports, if only a command inside it is probed."""
+    is_probed_inside = health_check is not None and isinstance(health_check.probe, CommandProbe)
+    # A pod's port may be served by a member that starts only after this one is healthy.
+    if not is_probed_inside or template.ingress_ports or template.readiness or template.pod:
+        return None
+    first_port = next((port.target for port in template.ports if port.protocol == "tcp"), None)
+    if first_port is None:
+        return None
+    return PublishedPortCheck(probe=TcpProbe(port=first_port), timeout_s=settings.readiness_timeout_s)
 
 
 def _docker_first_probe_delay_s(check: HealthCheck) -> float:

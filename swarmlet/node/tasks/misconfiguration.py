@@ -11,6 +11,9 @@ declared start period is over:
 - An idle task does not listen on a needed port, and another of its ports serves a site. Metrics, debug and cluster
   ports often open long before the main one, and do not count.
 
+A new release that passes its health check has finished starting, so it need not be idle. It is misconfigured if none
+of its published ports is open, and another of its ports serves a site.
+
 *Quiet* means the same listeners, almost no CPU time and no new log line. *Idle* means quiet and without an outbound
 connection in use, because a migration that waits for its database is quiet too. An unused connection pool does not
 count. Whatever is unmeasured or ambiguous is no evidence, and leaves the task its whole deadline.
@@ -105,6 +108,9 @@ class MisconfigurationDetector:
         self._quiet_since = now
         self._inactive_since = now
         self._program_missing_since: float | None = None
+        self._unpublished_ports: tuple[int, ...] = ()
+        """The ports on which a healthy task listens while all its published ones are closed."""
+        self._unreachable_since: float | None = None
 
     def request_sample(self, address: str, now: float) -> SampleRequest | None:
         """Return the measurements to take with the probe that begins now, or None if none are due."""
@@ -113,6 +119,8 @@ class MisconfigurationDetector:
         self._next_sample_at = now + SAMPLE_INTERVAL_S
         # A pod's members share their sockets, which then say nothing about this task. An empty address skips them.
         own_address = "" if self._template.pod else address
+        if self._unpublished_ports and not self.evidence:
+            return SampleRequest(own_address, self._unpublished_ports)
         # A request may make the program log a line, so it is sent only once everything else points to a wrong port.
         if self.evidence or not self._is_idle(now) or self._find_closed_port() is None:
             return SampleRequest(own_address)
@@ -151,6 +159,28 @@ class MisconfigurationDetector:
         self.evidence = self.evidence or self._describe_missing_program(now) or self._describe_wrong_port(sample, now)
         if sample.answers:
             self._quiet_since = now  # so that the ports are not asked again with every sample
+
+    def excuse_published_port(self, sample: StartupSample, now: float) -> bool:
+        """Record a sample of a healthy task whose first published port is closed, and return whether that is harmless.
+
+        It is unless the program listens on that port only on loopback, or serves a site where nobody can reach it.
+        """
+        self._sample = sample
+        published_ports = [port.target for port in self._template.ports if port.protocol == "tcp"]
+        if not self._list_reachable_ports().isdisjoint(published_ports):
+            return True
+        if any(listener.port == published_ports[0] for listener in sample.listeners):
+            return False  # a database may still be initializing there, so the deadline decides
+
+        self._unpublished_ports = self._list_candidate_ports()
+        site_ports = [port for port, answer in sample.answers.items() if answer is not None and _is_site(answer)]
+        if not site_ports:
+            return bool(sample.answers) or not self._unpublished_ports
+        if self._unreachable_since is None:
+            self._unreachable_since = now
+        if self._has_lasted(self._unreachable_since, now):
+            self.evidence = f"listens on {site_ports[0]}, but its entry in 'ports' needs port {published_ports[0]}"
+        return False
 
     def _has_lasted(self, since: float | None, now: float) -> bool:
         """Return whether a condition has held for `EVIDENCE_S`, and the checks' start period is over."""

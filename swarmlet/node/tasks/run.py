@@ -1,10 +1,19 @@
 """The current run of a task's container, from its start to its exit, with its health checks. Pure."""
 
+from msgspec.structs import replace
+
 from swarmlet.model.observed import Health
 from swarmlet.model.spec import HealthCheck, TaskTemplate
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.events import ProbeFinished
-from swarmlet.node.tasks.health import HealthTracker, ProbeVerdict, effective_health_check, list_readiness_checks
+from swarmlet.node.tasks.health import (
+    HealthTracker,
+    ProbeVerdict,
+    PublishedPortCheck,
+    effective_health_check,
+    find_published_port_check,
+    list_readiness_checks,
+)
 from swarmlet.node.tasks.misconfiguration import MisconfigurationDetector
 
 
@@ -28,6 +37,8 @@ class CurrentRun:
         """The container is being stopped because the host is shutting down."""
         self.is_proven = False
         """Whether the workload has run steadily before, so that a run without a health check is healthy at once."""
+        self.is_on_trial = False
+        """Whether the task's revision is being rolled out."""
         self._settings = settings
 
     @property
@@ -51,6 +62,8 @@ class CurrentRun:
             self.health = HealthTracker(check, settings, now, self.is_proven, adopted=adopted)
             self.readiness = None
             self._later_readiness_checks = list_readiness_checks(template, settings, check)
+            if self.is_on_trial and (port_check := find_published_port_check(template, settings, check)):
+                self._later_readiness_checks.append(port_check)
             self._begin_next_readiness_check(now)
             self.misconfiguration = MisconfigurationDetector(template, check, now)
 
@@ -73,9 +86,13 @@ class CurrentRun:
             return
         if tracker is self.health and result.verdict is not ProbeVerdict.INCONCLUSIVE:
             self.misconfiguration.record_health_exit_code(result.exit_code, now)
-        if result.sample is not None:
+        if result.sample is None:
+            return
+        if not isinstance(tracker.check, PublishedPortCheck):
             is_healthy = self.health is not None and self.health.health is Health.HEALTHY
             self.misconfiguration.record_sample(result.sample, now, is_healthy=is_healthy)
+        elif self.misconfiguration.excuse_published_port(result.sample, now):
+            self.record_probe(tracker, replace(result, verdict=ProbeVerdict.PASSED, sample=None), now)
 
     def end(self, now: float) -> float:
         """End the run, and return for how many seconds it was healthy."""

@@ -91,6 +91,8 @@ class TaskHooks(Struct, frozen=True):
     """Returns whether a new task may skip being watched for crashes, as when a proven revision wakes from zero."""
     observation_s: Callable[[Task], float]
     """Returns for how long a newly ready task is watched for crashes before it counts as available."""
+    is_on_trial: Callable[[Task], bool]
+    """Returns whether a task's revision is being rolled out, other than by a rollback."""
     is_start_owed: Callable[[Task], bool]
     """Returns whether a task was resumed, and no agent has started its container since."""
     record_start: Callable[[Task], None]
@@ -200,7 +202,10 @@ class TaskRunner:
             is_proven = context.hooks.is_proven(task)
             observation_s = context.hooks.observation_s(task)
             is_start_owed = context.hooks.is_start_owed(task)
-            self.handle_event(events.TaskAssigned(task, is_proven, observation_s, self._restriction, is_start_owed))
+            is_on_trial = context.hooks.is_on_trial(task)
+            self.handle_event(
+                events.TaskAssigned(task, is_proven, observation_s, self._restriction, is_start_owed, is_on_trial)
+            )
 
     def set_blocked_by(self, by: TaskId | None) -> None:
         """Make the task wait for another task to release a host port, or unblock it with None."""

@@ -263,6 +263,7 @@ class LocalTaskState:
                 must_stay_ready_s = 0.0 if event.is_proven else event.observation_s
                 self.observation = ObservationWindow(must_stay_ready_s)
             self.task = event.task
+            self.run.is_on_trial = event.is_on_trial
             self.desired = DesiredLocalTask.RUN if event.task.desired is DesiredTaskState.RUN else DesiredLocalTask.STOP
 
         if self.desired is not previously_desired:

@@ -9,7 +9,7 @@ import pytest
 from swarmlet.model.ids import Address
 from swarmlet.model.observed import Health, TaskStatus
 from swarmlet.model.spec import CommandProbe, HealthCheck, HttpProbe, PublishedPort
-from swarmlet.node.tasks.events import ProbeFinished, RunProbe
+from swarmlet.node.tasks.events import ProbeFinished, RunProbe, TaskAssigned
 from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.misconfiguration import HttpAnswer, Listener, StartupSample
 from swarmlet.node.tasks.startup_samples import read_sockets, request_root_page
@@ -196,3 +196,59 @@ async def test_a_port_is_found_and_asked_for_its_root_page(response: bytes, answ
 
         assert Listener(endpoint.port, ip_address(endpoint.host)) in listeners
         assert await request_root_page(Address(endpoint.host, endpoint.port)) == answer
+
+
+PUBLISHED = {"health_check": COMMAND, "ports": tuple(PublishedPort(target=port, published=port) for port in (80, 22))}
+
+
+def start_new_release(template_changes: dict[str, object]) -> TaskHarness:
+    task = a_task()
+    bench = TaskHarness.of(task.model_copy(update={"template": task.template.model_copy(update=template_changes)}))
+    bench.feed(TaskAssigned(bench.task, is_on_trial=True))
+    while bench.operation is not None:
+        bench.answer()
+    return bench
+
+
+@pytest.mark.parametrize(
+    "program", [Program({9090: SITE}), Program({9090: SITE}, cores=0.5, is_logging=True, has_active_connection=True)]
+)
+def test_a_passing_health_check_does_not_hide_a_release_on_an_unpublished_port(program: Program) -> None:
+    bench = start_new_release(PUBLISHED)
+
+    status = run(bench, program, 45)
+
+    assert status.is_misconfigured and status.message == "listens on 9090, but its entry in 'ports' needs port 80"
+    assert not any(earlier and earlier.ready for earlier in bench.statuses)
+
+
+def test_a_passing_health_check_does_not_hide_a_release_on_loopback() -> None:
+    assert not run(start_new_release(PUBLISHED), Program({80: SITE}, host="127.0.0.1"), 200).ready
+
+
+def test_a_release_whose_published_port_opens_late_becomes_ready() -> None:
+    bench = start_new_release(PUBLISHED)
+    assert not run(bench, Program({9090: SITE}), 20).ready
+
+    assert run(bench, Program({9090: SITE, 80: SITE}), 2).ready
+
+
+@pytest.mark.parametrize(
+    ("template", "program"),
+    [
+        (PUBLISHED, Program({80: SITE})),
+        (PUBLISHED, Program()),
+        (PUBLISHED, Program({22: None, 9090: SITE})),
+        (PUBLISHED, Program({5432: None})),
+        (PUBLISHED, Program({9090: HttpAnswer(200, is_metrics=True)})),
+        (PUBLISHED | {"ingress_ports": (9090,)}, Program({9090: SITE})),
+        (PUBLISHED | {"pod": "vpn"}, Program({9090: SITE})),
+    ],
+    ids=["open", "worker", "another is open", "database", "metrics", "route", "pod"],
+)
+def test_an_unused_published_port_alone_fails_no_release(template: dict[str, object], program: Program) -> None:
+    assert run(start_new_release(template), program, 15).ready
+
+
+def test_a_release_that_has_rolled_out_is_ready_without_its_published_port() -> None:
+    assert run(start(PUBLISHED), Program({9090: SITE}), 2).ready

@@ -28,6 +28,7 @@ from swarmlet.model.revisions import NO_REVISION, RolloutState
 from swarmlet.model.service.rollout import RolloutPolicy, UpdateOrder, UpdatePolicy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition
+from swarmlet.workloads.controllers.census import find_current_rollout
 from swarmlet.workloads.controllers.changes.clock_skew import task_changed_at
 from swarmlet.workloads.controllers.changes.steps import StopDecision
 from swarmlet.workloads.controllers.convergence import Failed, Waiting, find_readiness_deadline, is_stuck, judge_task
@@ -361,6 +362,15 @@ def remaining_new_slots(slots: Collection[ReplicaSlot], context: RolloutContext)
 def count_empty_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
     """Count the desired replicas that have no task. `slots` has only the replicas that have one."""
     return max(0, context.desired_replicas - len(slots))
+
+
+def is_on_trial(state: ClusterState, task: Task) -> bool:
+    """Return whether a task belongs to an update or a first deploy that has not finished rolling out."""
+    service = state.services.get(task.service)
+    if service is None or task.run or task.revision != service.value.revision:
+        return False
+    rollout = find_current_rollout(state, service.value)
+    return rollout is None or not (rollout.rollback or rollout.state is RolloutState.DONE)
 
 
 def observation_window_s(state: ClusterState, task: Task, default_s: float, *, predates_agent: bool) -> float:
