@@ -152,6 +152,7 @@ def apply_file_call(directory: Path, call: FileCall) -> FileValue:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             for subdirectory in RESTIC_FILE_TYPES:
                 (root / subdirectory).mkdir(parents=True, exist_ok=True)
+            _remove_unused_keys(root)
         case "list":
             if file_type == "locks":  # every backup begins by listing the locks, so clean up on that occasion
                 _remove_abandoned(root / "partial")
@@ -175,6 +176,18 @@ def apply_file_call(directory: Path, call: FileCall) -> FileValue:
         case "delete":
             file.unlink(missing_ok=True)
     return True  # the result of an action that returns no data
+
+
+def _remove_unused_keys(root: Path) -> None:
+    """Delete the key that an interrupted `restic init` has left, beside which restic refuses to begin again.
+
+    restic writes `config` after the key, and everything else after that. Any other file may need the key.
+    """
+    has_contents = any(list((root / file_type).iterdir()) for file_type in ("data", "index", "snapshots"))
+    if has_contents or strict_paths.exists(root / "config"):
+        return
+    for key in (root / "keys").iterdir():
+        key.unlink()
 
 
 def _commit(partial: Path, file: Path, size_bytes: int) -> None:

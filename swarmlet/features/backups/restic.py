@@ -52,6 +52,9 @@ LISTING_BYTES_MAX = 16 << 20
 LOCKS_INSPECTED_MAX = 20
 UNLOCK_TIMEOUT_S = 10.0
 """How long an interrupted restic may take to remove its lock before it is killed."""
+INIT_GRACE_S = 10.0
+"""How long a cancelled `restic init` may go on."""
+LEFTOVER_KEY = "repository already contains keys"
 RETRY_NOTICE = "returned error, retrying after"
 MISSING_REPOSITORY = "Is there a repository at the following location?"
 WRONG_PASSWORD = "wrong password or no key found"  # nosec B105 # restic's error
@@ -161,8 +164,30 @@ class Restic:
         try:
             return await self._list_locks()
         except RepositoryNotFound:
-            await self.run("init")  # safe even if the storage was only unreachable: it refuses to overwrite
+            await self._initialize()
             return []
+
+    async def _initialize(self) -> None:
+        """Create the repository. That is safe even if the storage was only unreachable: restic refuses to overwrite.
+
+        restic cannot use or create a repository in which it was interrupted between its key and its `config`. A node
+        deletes such a key. On S3 and SFTP nobody does, so a cancellation first gives restic the time to finish.
+        """
+        creation = asyncio.create_task(self.run("init"))
+        try:
+            await asyncio.shield(creation)
+        except asyncio.CancelledError:
+            try:
+                await asyncio.wait([creation], timeout=0 if self._is_stored_by_node else INIT_GRACE_S)
+            finally:
+                creation.cancel()
+                await asyncio.gather(creation, return_exceptions=True)
+            raise
+        except BackupFailed as error:
+            if LEFTOVER_KEY not in str(error):
+                raise
+            remedy = "If its directory `data` has no files, its creation was interrupted: delete its directory `keys`"
+            raise BackupFailed(f"{error}. {remedy}") from None
 
     async def prepare(self, *, is_exclusive: bool = True) -> None:
         """Create the repository if it is new, and remove the locks that interrupted runs have left.

@@ -15,6 +15,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from lab.cluster import eventually
 from lab.outbound import LOOPBACK_RULES
 from swarmlet.features.backups import dumps
 from swarmlet.features.backups.calls import Database
@@ -315,3 +316,44 @@ async def test_a_backup_succeeds_beside_the_lock_that_another_host_s_backup_has_
         finally:
             frozen.kill()
             await frozen.communicate()
+
+
+@pytest.mark.needs("restic")
+@pytest.mark.full
+async def test_a_node_lets_restic_begin_again_after_an_interrupted_creation(tmp_path: Path) -> None:
+    root = tmp_path / "default/cluster"
+    create = partial(apply_file_call, tmp_path / "default", FileCall("create", "default", "cluster", ""))
+    create()
+    (root / "keys" / ID).write_text("{}")
+
+    async with open_restic(LOOPBACK_RULES, RepositoryAccess(url=str(root), password="correct horse")) as restic:
+        create()
+        await restic.prepare()
+
+        assert await restic.list_snapshots() == []
+    assert not (root / "keys" / ID).exists()
+
+
+@pytest.mark.parametrize("file", ["config", f"data/ab/{ID}", f"index/{ID}", f"snapshots/{ID}"])
+def test_a_node_keeps_the_key_of_a_repository_that_has_any_other_file(tmp_path: Path, file: str) -> None:
+    root = tmp_path / "default/cluster"
+    for path in (root / "keys" / ID, root / file):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+
+    apply_file_call(tmp_path / "default", FileCall("create", "default", "cluster", ""))
+
+    assert (root / "keys" / ID).exists()
+
+
+@pytest.mark.needs("restic")
+@pytest.mark.full
+async def test_a_cancelled_creation_leaves_a_whole_repository(tmp_path: Path) -> None:
+    async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic, asyncio.timeout(120):
+        creation = asyncio.create_task(restic.prepare())
+        await asyncio.to_thread(eventually, "restic has begun", (tmp_path / "repository/keys").exists, 60)
+
+        creation.cancel()
+        await asyncio.wait([creation])
+
+        assert creation.cancelled() and await restic.is_initialized()
