@@ -294,7 +294,9 @@ def test_backup(
     if test is None or test == tested_set.test:
         raise ActionFailed("BackupFailed", f"the test of backup {tested_set.id} gave way to that of a newer backup")
     _require_passed_test(test)
-    service_outcome = "its services have started on it" if test.has_started_services else "no service was started"
+    service_outcome = "no service was started"
+    if test.has_started_services:
+        service_outcome = "the services that write to its volumes have started on it"
     print_result(view, f"{stack}: backup {tested_set.id} matches its source, and {service_outcome}")
 
 
