@@ -123,9 +123,9 @@ TRANSITIONS: Mapping[DeploymentStatus, tuple[DeploymentStatus, ...]] = {
     # It does not return to `rolling out`, which a crashing task would cause with each restart.
     _Status.OBSERVING: (*_JUDGED, _Status.SUPERSEDED),
     _Status.ROLLING_BACK: (_Status.ROLLED_BACK, _Status.FAILED),
-    # These outcomes can change while the deployment is its stack's current one.
+    # These outcomes can change while the deployment, or its automatic rollback, is its stack's current one.
     _Status.NOT_STARTED: (_Status.ROLLING_OUT, _Status.OBSERVING, *_JUDGED),
-    _Status.FAILED: (_Status.ROLLING_OUT, _Status.OBSERVING, *_JUDGED),
+    _Status.FAILED: (_Status.ROLLING_OUT, _Status.OBSERVING, *_JUDGED, _Status.ROLLED_BACK),
     _Status.HEALTHY: (_Status.ROLLING_BACK, _Status.FAILED),
 }
 """The statuses that may follow each status. One without a row is final. `Deployment.with_status` enforces this."""

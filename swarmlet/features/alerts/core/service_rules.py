@@ -103,7 +103,9 @@ class ServiceAlertRules:
             if is_rollback_accepted(self._context.state, self._service.stack, rollout):
                 return
             number = previous.value.number
-            outcome = f"goes {rollout.reason}"  # a rollback's reason begins with "back to revision N"
+            # The rollout's own reason is overwritten if the rollback pauses.
+            destination = f"to revision {rollout.rollback_to}" if rollout.rollback_to else "with its stack"
+            outcome = f"goes back {destination}: {previous.value.reason}"
         else:
             return
 

@@ -107,7 +107,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName) -> Iterator[Transac
         deployment = stored.value
         if deployment.status.blocks_volumes:
             blocking = stored
-        if deployment.status is DeploymentStatus.ROLLING_BACK and deployment.rolled_back_by:
+        if automatic.awaits_rollback(state, deployment):
             yield automatic.follow_rollback(inputs, stored)
         is_held = deployment.status is DeploymentStatus.HELD
         if is_held and awaited_data.has_data_returned(inputs, deployment):

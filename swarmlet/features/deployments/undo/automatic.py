@@ -168,6 +168,18 @@ def _roll_back_failed_services(inputs: ReconcileInput, failed: Deployment, refus
     return steps
 
 
+def awaits_rollback(state: ClusterState, deployment: Deployment) -> bool:
+    """Return whether a deployment's status must follow its automatic rollback, which may recover after a failure."""
+    if not deployment.rolled_back_by:
+        return False
+    if deployment.status is not DeploymentStatus.FAILED:
+        return deployment.status is DeploymentStatus.ROLLING_BACK
+    current = state.current_deployment(deployment.stack)
+    if current is None or current.value.number != deployment.rolled_back_by:
+        return False
+    return current.value.status is DeploymentStatus.HEALTHY
+
+
 def follow_rollback(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
     """Give a deployment its outcome once its automatic rollback, itself a deployment, has one. None until then."""
     deployment = stored.value

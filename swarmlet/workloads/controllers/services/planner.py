@@ -4,7 +4,8 @@ The steps, in order:
 
 1. Handle the tasks on lost nodes (`silence`).
 2. Stop the tasks that must release a volume (`volumes.writers`).
-3. Keep one task of the current revision per slot, and remove the slots above the desired replica count.
+3. Keep one task of the current revision per slot, stop the unready tasks of a revision that is rolled back, and remove
+   the slots above the desired replica count.
 4. Check the rollout for failure and advance it (`rollout_progress`, `rollout`, `stop_first`).
 5. Stop evicted tasks (`eviction`).
 6. List the slots that need a new task (`vacancies`). `placement` then chooses their nodes.
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import NO_NODE, NodeId, TaskId
 from swarmlet.model.objects import NodeStatus, Service, StopCode
-from swarmlet.model.revisions import NO_REVISION
+from swarmlet.model.revisions import NO_REVISION, RolloutState
 from swarmlet.model.spec import ServiceMode
 from swarmlet.model.transaction import Versioned
 from swarmlet.workloads.controllers.convergence import describe_task_failure
@@ -58,6 +59,7 @@ def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePla
 
     # Remove the surplus tasks and slots, so that the rollout considers only those that remain.
     _stop_duplicate_tasks(plan)
+    _stop_undone_tasks(view, plan)
     if plan.is_global:
         _stop_exited_tasks_without_slot(plan)
     else:
@@ -328,6 +330,23 @@ def _stop_duplicate_tasks(plan: ServicePlan) -> None:
             if record is not best_task:
                 reason = f"duplicate of task {best_task.id}"
                 plan.stop_task(record, reason, plan.service_guard, best_task.unchanged_precondition)
+    plan.remove_stopping_tasks()
+
+
+def _stop_undone_tasks(view: ClusterView, plan: ServicePlan) -> None:
+    """Stop the unready tasks of a failed revision that is being rolled back, without waiting for their replacements.
+
+    They serve nothing, but their nodes keep retrying them. One could come up later, and migrate the data.
+    """
+    current_rollout = plan.progress.rollout
+    is_rolling_back = current_rollout.rollback and current_rollout.state is not RolloutState.DONE
+    undone = view.state.history.get(plan.service.id, {}).get(current_rollout.number - 1)
+    if not is_rolling_back or undone is None or undone.value.has_worked:
+        return
+    for record in plan.tasks_in_slots():
+        is_undone = record.task.revision == current_rollout.reverts != plan.service.revision
+        if is_undone and record.readiness is TaskReadiness.UNREADY:
+            plan.stop_task(record, "rolled back", plan.service_guard)
     plan.remove_stopping_tasks()
 
 
