@@ -159,7 +159,14 @@ class InteractiveSessions:
         before = await self._engine.inspect_container(container)
         if parse_container_state(before.state.status) is not ContainerState.RUNNING:
             raise SessionFailed(PROGRAM_EXITED)
-        await connection.attach(container, request.stdin, request.with_log)
+        try:
+            await connection.attach(container, request.stdin, request.with_log)
+        except EngineRefused:
+            # Podman does refuse between the exit and its cleanup.
+            after = await self._engine.inspect_container(container)
+            if parse_container_state(after.state.status) is ContainerState.RUNNING:
+                raise
+            raise SessionFailed(PROGRAM_EXITED) from None
         after = await self._engine.inspect_container(container)
         if parse_container_state(after.state.status) is ContainerState.CREATED:  # it exited between the two calls
             raise SessionFailed(PROGRAM_EXITED)
