@@ -97,7 +97,7 @@ class Replicator:
             for ref in group:
                 pending.append(await self._begin_snapshot(ref, name, in_use))
 
-            # One btrfs snapshot is atomic. Several are from the same instant only if their writers are frozen.
+            # One btrfs snapshot is like a power cut. Several are from one instant only if their writers are frozen.
             if len(pending) == 1:
                 await take_btrfs_snapshots()
             else:

@@ -1,7 +1,8 @@
 """Named snapshots of a group of volumes, all from one instant.
 
 A plain directory is copied while its services run, and the last changes while they are frozen. The copy is synced
-only after they have been thawed. A btrfs volume needs the freeze only to agree with the other volumes.
+only after they have been thawed. Even a single btrfs volume needs the freeze: its snapshot lacks the buffered writes
+that arrive while it is taken, but has the synced ones. A database's row could then name an empty file.
 
 The first volume's snapshot is marked as complete last, so if it is complete, all the others are too.
 """
@@ -214,10 +215,6 @@ class Snapshotter:
         count: Callable[[int], None],
     ) -> float:
         """Copy the data into the snapshots, and return for how many seconds the writers were frozen."""
-        # A single btrfs snapshot is atomic, so it needs no freeze, unless it must agree with other nodes.
-        if len(parts) == 1 and parts[0].data.is_btrfs and barrier is None:
-            await self._disk.clone(parts[0].ref.id, parts[0].data, parts[0].tree)
-            return 0.0
         pass_s = await self._copy_while_running([part for part in parts if not part.data.is_btrfs], cost, count)
         limit_s = min(max(FREEZE_LIMIT_MIN_S, FREEZE_LIMIT_FACTOR * pass_s), FREEZE_LIMIT_MAX_S)
         return await self._copy_while_frozen(parts, freeze, barrier, limit_s, count)

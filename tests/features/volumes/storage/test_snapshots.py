@@ -159,3 +159,18 @@ async def test_a_volume_with_any_entry_is_not_empty(store: VolumeStore) -> None:
     (await store.mount_path(WAL) / ".initialized").touch()
 
     assert not (await store.measure(WAL.id)).is_empty
+
+
+@pytest.mark.parametrize("volume_class", [LOCAL, pytest.param(REPLICATED, marks=ROOT)])
+@pytest.mark.needs("rsync")
+async def test_a_single_volume_is_captured_during_a_freeze_too(store: VolumeStore, volume_class: VolumeClass) -> None:
+    commit = await create_pair(store, volume_class)
+
+    async def freeze(work: Work, _limit_s: float) -> None:
+        commit("1")
+        await work()
+        commit("2")
+
+    await store.take_snapshots([FIRST], NIGHTLY, freeze)
+
+    assert await read_rows(store, FIRST) == "1"
