@@ -352,17 +352,17 @@ class RolloutProgress(Struct):
         verdict = self._canary_verdict()
         if verdict.has_failed:
             self._fail(verdict.blocking_reason)
-        elif reason := self._describe_unsteady_canary(slots):
+        elif reason := self._describe_unsteady_canary(slots, verdict):
             self._fail(reason)
 
-    def _describe_unsteady_canary(self, slots: Collection[ReplicaSlot]) -> str:
+    def _describe_unsteady_canary(self, slots: Collection[ReplicaSlot], verdict: CanaryVerdict) -> str:
         """Describe a canary task that has kept restarting its step's hold time; empty if there is none."""
         spec = self.service.value.spec
         canary = spec.rollout.canary
         if canary is None or self.rollout.rollback or self.rollout.step >= len(canary.steps):
             return ""
         # A step that waits for a person or for requests may be of any age, so its age proves nothing.
-        if canary.hold_s is None or self._canary_verdict().blocking_reason:
+        if canary.hold_s is None or verdict.blocking_reason:
             return ""
 
         new_tasks = [slot.new_task for slot in slots if slot.new_task is not None]
