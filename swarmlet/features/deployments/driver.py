@@ -81,6 +81,12 @@ class Driver:
         faults: dict[str, Exception] = {}
         wait_s = inf
 
+        inputs = snapshot.reconcile_input
+        decisions = advance_deployments(inputs)
+        written_keys = set[str]()
+        for transaction in decisions.transactions:
+            written_keys.update(operation.key for operation in transaction.operations)
+
         # The watches are collected anew, which forgets those of the deployments that are no longer open.
         watches = {}
         for stored in self._list_open_deployments(snapshot):
@@ -101,16 +107,15 @@ class Driver:
                     self._start_background_work(deployment, watch)
                 else:
                     # This is the stack's current deployment, and its services have been allowed to start.
-                    if time.monotonic() >= watch.next_observation_at:
+                    # A round that changes its status may be its last, so that one is observed even if it is early.
+                    if time.monotonic() >= watch.next_observation_at or deployment.key in written_keys:
                         self._observe(snapshot, deployment, watch)
                     wait_s = min(wait_s, watch.next_observation_at - time.monotonic())
             except Exception as error:  # noqa: BLE001 - it fails only this stack
                 faults[f"stack {deployment.stack}"] = error
         self._watches = watches
 
-        inputs = snapshot.reconcile_input
         self._start_inquiries(inputs)
-        decisions = advance_deployments(inputs)
         wake_at = min([snapshot.now + wait_s, *decisions.wake_at])
         return StepResult([*transactions, *decisions.transactions], wake_at, faults=faults | decisions.faults)
 

@@ -24,14 +24,16 @@ from swarmlet.features.images.catalog.manifests import compute_digest
 from swarmlet.main.cli import app
 from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment
 from swarmlet.model.frozen import decode
-from swarmlet.model.ids import StackName
+from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import Volume
 from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.reconcile import reconcile
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import NODE, TOKEN
 from tests.features.deployments.deployment_builders import plan_again
 from tests.features.images.registry.registry_builders import Registry
+from tests.features.stacks.routes.test_views import a_status
 
 RISK_A, RISK_B = "detaches-data:shop_a", "detaches-data:shop_b"
 
@@ -198,6 +200,30 @@ async def test_leader_ends_a_build_once_its_client_is_silent(shop: Shop, monkeyp
         assert await step() == "failed"
 
     assert shop.deployment(2).reason == driver.SILENT_CLIENT
+
+
+async def test_log_has_the_last_step_of_a_deployment_that_ends_between_two_observations(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = shop.api.agent
+    monkeypatch.setattr(driver, "OBSERVATION_INTERVAL_S", 3600)
+    compose = json.dumps({"services": {"web": {"image": "example.invalid/web:1"}}})
+    await shop.api.ask(TOKEN, "PUT /v1/stacks/quick", json={"compose": compose})
+    term = Term(agent.consensus.raft.term, agent.consensus, agent.clocks, DutyCounters())
+    leader = driver.Driver(agent, cast(PeerNetwork, None), agent.get(DeploymentLogs), term)
+
+    async with term.resources, asyncio.timeout(20):
+        while (deployment := term.state.deployments[StackName("quick")][1].value).status != "healthy":
+            for transaction in (await leader.step()).transactions:
+                await agent.consensus.submit(transaction)
+            for transaction in reconcile(agent.take_snapshot().reconcile_input).transactions:
+                await agent.consensus.submit(transaction)
+            for task in (stored.value for stored in term.state.tasks_of(ServiceId("quick.web"))):
+                agent.membership.publish_task(task.id, a_status(task))
+        lines: list[str] = []
+        while "web: healthy" not in lines:
+            await asyncio.sleep(0.01)  # the log is written in the background
+            lines = [line.text for line in await agent.get(DeploymentLogs).read(deployment, 0)]
 
 
 async def test_repeated_request_applies_nothing_twice(shop: Shop) -> None:
