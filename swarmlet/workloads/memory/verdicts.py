@@ -4,7 +4,7 @@ Invariants:
 - A verdict gives way only to a later, complete rehearsal of exactly the same change of a service. A release that passes
   with a migration switched off says nothing about one that has it switched on.
 - An approval counts for one deployment, so a verdict outlasts it. That a release was undone is forgotten once someone
-  has chosen to deploy it again.
+  has chosen to deploy it again, or has reverted the restore.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -95,10 +95,12 @@ def list_undone_releases(state: ClusterState, vault: Vault, restore: Deployment)
 
 def remember_restore(state: ClusterState, vault: Vault, memory: StackMemory, restore: Deployment) -> StackMemory:
     """Return a memory with the releases that someone's restore undoes."""
-    # A restore can also return to a release that an earlier one has undone.
-    earlier = [release for release in memory.undone if release.deployment != restore.rollback_to]
-    releases = {release.changes: release for release in (*earlier, *list_undone_releases(state, vault, restore))}
-    return memory.model_copy(update={"undone": tuple(releases.values())})
+    earlier = [release for release in memory.undone if not _returns_to(state, restore, release)]
+    added = {release.changes: release for release in list_undone_releases(state, vault, restore)}
+    # A release that was undone before keeps that entry, so that it is still held if this restore is reverted.
+    for release in earlier:
+        added.pop(release.changes, None)
+    return memory.model_copy(update={"undone": (*earlier, *added.values())})
 
 
 def recall_undone(memory: StackMemory, changes: ReleaseChanges, stored: Mapping[str, Sequence[str]]) -> Iterator[Risk]:
@@ -134,6 +136,18 @@ def remember_activation(memory: StackMemory, changes: ReleaseChanges) -> StackMe
         is_deployed = _is_repeated_wholly(verdict.changes, changes)
         verdicts.append(verdict.model_copy(update={"changes": keep_code(verdict.changes)}) if is_deployed else verdict)
     return memory.model_copy(update={"undone": tuple(undone), "rehearsals": tuple(verdicts)})
+
+
+def _returns_to(state: ClusterState, restore: Deployment, release: UndoneRelease) -> bool:
+    """Return whether a restore brings back data from the time between a release and its undoing."""
+    history = state.deployments.get(restore.stack, {})
+    target = history.get(restore.rollback_to)
+    undoing = history.get(release.restore)
+    if target is None or undoing is None:
+        return release.deployment == restore.rollback_to
+    released = history.get(release.deployment)
+    has_run = released.value.position <= target.value.position if released else release.deployment < restore.rollback_to
+    return has_run and target.value.position < undoing.value.position
 
 
 def _is_repeated_wholly(remembered: Sequence[ServiceChange], changes: ReleaseChanges) -> bool:

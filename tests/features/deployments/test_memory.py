@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from swarmlet.features.backup_records.records import records_of
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.plan.inputs import load_inputs
 from swarmlet.features.deployments.plan.planning import Planner
@@ -185,10 +186,10 @@ class Shop:
         )
         await self.submit(build_write(volume, self.state.volumes.get(name)))
 
-    async def back_up(self) -> None:
+    async def back_up(self, set_id: str = "0000000b") -> None:
         backup = Backup(
-            id="0000000a",
-            set_id="0000000b",
+            id=f"a{set_id[1:]}",
+            set_id=set_id,
             created_at=self.agent.clocks.now(),
             method=BackupMethod.FILES,
             manifest=Manifest(digest="", file_count=1, size_bytes=1),
@@ -199,11 +200,14 @@ class Shop:
         access = Ciphertext(by=DataKeyId("key"), text="")
         repository = BackupRepository(name="default", url="s3:host/bucket", access=access)
         backups = VolumeBackups(name="shop_data", stack=STACK, created_at=0, backups=(backup,))
-        await self.submit(build_write(repository, None).merge(build_write(backups, None)))
+        if stored := records_of(self.state).get("shop_data"):
+            await self.submit(stored.build_update(backups=(*stored.value.backups, backup)))
+        else:
+            await self.submit(build_write(repository, None).merge(build_write(backups, None)))
 
-    async def restore(self) -> None:
-        """Restore the backup, and activate that as the leader does once the volume is ready."""
-        number = (await self.ask("POST /v1/stacks/shop/restore", {"id": "0000000b"}))["number"]
+    async def restore(self, set_id: str = "0000000b") -> None:
+        """Restore a backup, and activate that as the leader does once the volume is ready."""
+        number = (await self.ask("POST /v1/stacks/shop/restore", {"id": set_id}))["number"]
         await self.submit(build_rollback(self.state, self.get(number), self.agent.clocks.now()))
         await self.submit(self.state.volumes["shop_data"].build_update(operation=""))
         await self.end()
@@ -465,6 +469,33 @@ async def test_rebuild_of_a_rehearsed_source_is_held(shop: Shop) -> None:
 
     assert await shop.plan(BUILT, built=await push_build(shop, "2", "source-elsewhere-bad")) == VERDICT
     assert await shop.plan(BUILT, built=await push_build(shop, "3", "source-fixed-good")) == []
+
+
+async def test_reverted_restore_holds_none_of_the_releases_that_it_had_undone(shop: Shop) -> None:
+    await shop.back_up("00000001")
+    await shop.deploy(BAD)
+    await shop.deploy(change(web={"image": "web:3"}))
+    await shop.back_up("00000002")
+    await shop.deploy(change(web={"image": "web:4"}))
+    await shop.restore("00000001")
+
+    await shop.restore("00000002")
+
+    assert await shop.plan(BAD) == []
+    assert await shop.plan(change(web={"image": "web:4"})) == ["repeats-undone:shop"]
+
+
+async def test_reverted_restore_still_holds_a_release_that_was_undone_before_it(shop: Shop) -> None:
+    await shop.back_up("00000001")
+    await shop.deploy(BAD)
+    await shop.restore("00000001")
+    await shop.deploy(change(web={"image": "web:3"}))
+    await shop.back_up("00000002")
+    await shop.restore("00000001")
+
+    await shop.restore("00000002")
+
+    assert await shop.plan(BAD) == ["repeats-undone:shop"]
 
 
 async def test_restore_by_a_version_without_memories_holds_its_release_too(shop: Shop) -> None:
