@@ -303,6 +303,11 @@ class ClusterState:
         """The latest rolling reboot, if any."""
         return self._singleton(REBOOTS)
 
+    @property
+    def is_any_node_rebooting(self) -> bool:
+        """Whether a node is away for a planned reboot, or is still recovering from it."""
+        return self.reboot is not None and self.reboot.value.step.excuses_absence
+
     def _singleton(self, prefix: str) -> Versioned[Any] | None:
         """Return the object of a singleton kind."""
         return next(iter(self.tables[prefix].objects.values()), None)

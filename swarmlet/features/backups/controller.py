@@ -304,7 +304,10 @@ class BackupController:
         try:
             await self._save_state(repository)
         except SwarmletError as error:
-            failure_fields = {"state_error": str(error)[:ERROR_CHARACTERS_MAX], "state_failed_at": term.now()}
+            failure_fields["state_failed_at"] = term.now()
+            # The retry shows whether there is another cause than the reboot.
+            if not (repository.is_on_nodes and self._state.is_any_node_rebooting):
+                failure_fields["state_error"] = str(error)[:ERROR_CHARACTERS_MAX]
 
         current = repositories_of(self._state).get(repository.name)
         if current is None:

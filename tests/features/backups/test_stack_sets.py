@@ -18,15 +18,17 @@ from swarmlet.features.backups.core.requests import (
     build_test_request,
     require_backup,
 )
+from swarmlet.features.backups.core.restore_tests import build_test_start, select_next_test
 from swarmlet.features.backups.core.results import build_result
 from swarmlet.features.backups.core.saved_states import find_save_time
-from swarmlet.features.backups.core.scheduler import RETRY_DELAY_S
+from swarmlet.features.backups.core.scheduler import RETRY_DELAY_S, plan_backups
 from swarmlet.features.volumes.core.requests import build_move
 from swarmlet.model.backups import BackupMethod, BackupPolicy, BackupRepository, BackupRequest, Retention
 from swarmlet.model.clones import Clone
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NodeId, service_id
 from swarmlet.model.objects import Stack
+from swarmlet.model.reboots import Reboot, RebootStep
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import build_write
@@ -44,6 +46,7 @@ from tests.features.backups.support import (
     add_volume,
     change_service,
     cluster_with,
+    end_tests,
     finish_deploy,
     lead,
     problem_kinds,
@@ -136,6 +139,36 @@ def test_no_part_is_backed_up_while_the_node_of_another_is_down() -> None:
     failed = lead(sim, DAY_S)
 
     assert failed.run is None and "which has volume uploads, is not available" in failed.error
+
+
+def test_scheduled_backup_waits_for_a_node_that_has_only_just_gone() -> None:
+    sim = two_node_stack()
+    report(sim, start_run(sim))
+    end_tests(sim)
+    sim.now = plan_backups(sim.inputs).wake_at - 60
+    sim.inject("power", B, 120)
+    sim.step(30)
+
+    assert (lead(sim, 60).run, problem_kinds(sim)) == (None, [])
+    sim.step(120)
+    assert lead(sim).run is not None
+
+
+@pytest.mark.parametrize("step", [RebootStep.REBOOTING, RebootStep.RECOVERING])
+def test_scheduled_backup_and_its_test_wait_for_a_planned_reboot(step: RebootStep) -> None:
+    sim = two_node_stack(BackupPolicy())
+    backup_set = lead(sim).run
+    assert backup_set is not None
+    report(sim, backup_set)
+    sim.commit(build_test_start(sim.state, STACK, backup_set.id, [sim.volume()], sim.now))
+    reboot = Reboot(id="1", nodes=(C,), node=C, step=step, step_started_at=sim.now, health_timeout_s=600)
+    sim.commit(build_write(reboot, None))
+
+    assert (lead(sim, DAY_S).run, record(sim).error, select_next_test(sim.inputs)) == (None, "", None)
+
+    assert sim.state.reboot is not None
+    sim.commit(sim.state.reboot.build_update(node=None, step=RebootStep.WAITING))
+    assert lead(sim).run is not None and select_next_test(sim.inputs) is not None
 
 
 def test_a_failure_is_not_reported_for_ever_for_a_volume_that_has_left_the_stack() -> None:

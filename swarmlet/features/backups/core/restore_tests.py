@@ -93,6 +93,8 @@ def list_completed_services(
 
 def select_next_test(inputs: ReconcileInput) -> Versioned[RestoreTestRun] | None:
     """Return the oldest queued test that may begin now, or None if all slots are taken or its stack is being tested."""
+    if inputs.state.is_any_node_rebooting:
+        return None  # that node may have the backup
     tests = sorted(tests_of(inputs.state).values(), key=lambda stored: stored.created)
     used_slot_count = 0
     busy_stacks = set()

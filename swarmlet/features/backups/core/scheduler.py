@@ -4,7 +4,7 @@ A run covers all of a stack's volumes, whatever has made it due. It has a part f
 stores: first the dumps, then the files from one set of snapshots. A scheduled time that was missed, for example while
 the cluster was down, causes one backup as soon as possible.
 
-A scheduled run gives way to a deploy, a move or a restore, and is repeated afterwards.
+A scheduled run gives way to a deploy, a move or a restore, and is repeated afterwards. It waits for a node's reboot.
 """
 
 import hashlib
@@ -83,7 +83,7 @@ from swarmlet.model.volumes import OperationKind, OperationStep, Volume, VolumeO
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.volumes.data_nodes import is_available, is_lost, is_missing, node_name
+from swarmlet.workloads.controllers.volumes.data_nodes import absence_s, is_available, is_lost, is_missing, node_name
 
 RETRIES = 3
 """The retries of a failed scheduled backup. There are few, because each attempt may copy the volumes."""
@@ -100,6 +100,7 @@ CLOCK_SKEW_MAX_S = 3600.0
 RESTART_WAIT_S = 60.0
 """How long the services of a restored or imported volume get to start before its first backup."""
 TEST_POLL_S = 1.0
+NODE_POLL_S = 5.0
 NEVER = float("inf")
 
 
@@ -234,6 +235,8 @@ class _SchedulingPass:
         attempt = self._find_requested_attempt(stack) or self._find_scheduled_attempt(stack)
         if attempt is None or not self._may_start_run(attempt.volumes):
             return None
+        if not attempt.is_requested and self._awaits_node(attempt.volumes):
+            return None
         try:
             if self._is_unasked(attempt):
                 return self._start_unasked_run(attempt)
@@ -245,6 +248,17 @@ class _SchedulingPass:
                 if stored and stored.value.stack == stack:
                     failures.append(build_failure(stored, self._now, str(error), **attempt.record_updates))
             return merge_all(failures, describe_failure(stack, str(error))) if failures else None
+
+    def _awaits_node(self, volumes: Sequence[Volume]) -> bool:
+        """Return whether a backup would probably fail only because a node is away for a moment."""
+        if self._state.is_any_node_rebooting:
+            return True
+        for volume in volumes:
+            away_s = absence_s(self._inputs, volume.node) or 0.0
+            if not is_available(self._inputs, volume.node) and away_s < RETRY_DELAY_S:
+                self._wake_times.append(self._now + NODE_POLL_S)
+                return True
+        return False
 
     def _is_unasked(self, attempt: _Attempt) -> bool:
         if attempt.is_requested or attempt.repository != DEFAULT_REPOSITORY:
