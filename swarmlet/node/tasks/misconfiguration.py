@@ -35,6 +35,7 @@ EVIDENCE_S = 30.0
 SAMPLE_INTERVAL_S = 5.0
 IDLE_CPU_FRACTION_MAX = 0.05
 """The share of a core, or of a lower CPU limit, that an idle task may use. Its health check runs on its account."""
+PORTS_ENTRY = "its entry in 'ports'"
 
 
 class Listener(NamedTuple):
@@ -173,13 +174,13 @@ class MisconfigurationDetector:
             return False  # a database may still be initializing there, so the deadline decides
 
         self._unpublished_ports = self._list_candidate_ports()
-        site_ports = [port for port, answer in sample.answers.items() if answer is not None and _is_site(answer)]
-        if not site_ports:
+        finding = _describe_site_elsewhere(sample, _NeededPort(published_ports[0], PORTS_ENTRY, _Protocol.UNKNOWN))
+        if not finding:
             return bool(sample.answers) or not self._unpublished_ports
         if self._unreachable_since is None:
             self._unreachable_since = now
         if self._has_lasted(self._unreachable_since, now):
-            self.evidence = f"listens on {site_ports[0]}, but its entry in 'ports' needs port {published_ports[0]}"
+            self.evidence = finding
         return False
 
     def _has_lasted(self, since: float | None, now: float) -> bool:
@@ -214,12 +215,7 @@ class MisconfigurationDetector:
             return f"listens on port {closed.port} only on loopback, but {closed.needed_by} needs it on 0.0.0.0"
 
         # The needed port is not open at all. Look for another port on which the application responds.
-        if not self._is_idle(now):
-            return ""
-        for port, answer in sample.answers.items():
-            if answer is not None and _is_site(answer):
-                return f"listens on {port}, but {closed.needed_by} needs port {closed.port}"
-        return ""
+        return _describe_site_elsewhere(sample, closed) if self._is_idle(now) else ""
 
     def _list_reachable_ports(self) -> set[int]:
         listeners = self._sample.listeners if self._sample else frozenset()
@@ -237,12 +233,20 @@ class MisconfigurationDetector:
 
 def _list_needed_ports(template: TaskTemplate, health_check: HealthCheck | None) -> list[_NeededPort]:
     needed_ports = [_NeededPort(port, "its route", _Protocol.HTTP) for port in template.ingress_ports]
-    health_name = "its entry in 'ports'" if isinstance(health_check, ImplicitTcpCheck) else "its health check"
+    health_name = PORTS_ENTRY if isinstance(health_check, ImplicitTcpCheck) else "its health check"
     for check, name in ((health_check, health_name), (template.readiness, "its readiness check")):
         if check is not None and not isinstance(check.probe, CommandProbe):
             protocol = _Protocol.HTTP if isinstance(check.probe, HttpProbe) else _Protocol.UNKNOWN
             needed_ports.append(_NeededPort(check.probe.port, name, protocol))
     return needed_ports
+
+
+def _describe_site_elsewhere(sample: StartupSample, closed: _NeededPort) -> str:
+    """Return a message if a task serves a site on another port than the closed one, or else ""."""
+    for port, answer in sample.answers.items():
+        if answer is not None and _is_site(answer):
+            return f"listens on {port}, but {closed.needed_by} needs port {closed.port}"
+    return ""
 
 
 def _is_site(answer: HttpAnswer) -> bool:
