@@ -231,6 +231,20 @@ def test_a_revision_that_crashes_is_one_failed_rollout(world: World, action: Fai
     assert "exits with 3" in world.last.summary
 
 
+def test_a_failed_rollout_keeps_its_cause_while_its_rollback_fails_too(world: World) -> None:
+    world.version("2")
+    world.after(1)
+    world.loop()
+    world.after(30)
+    stored = world.state.rollouts[APP]
+    assert stored.value.rollback
+    world.commit(stored.build_update(reason="the rollback waits"))
+
+    (condition,) = [condition for condition in evaluate_service_rules(world.facts()) if "failed" in condition.key.rule]
+
+    assert "exits with 3" in condition.summary and "the rollback waits" not in condition.summary
+
+
 @pytest.mark.parametrize(("action", "severity"), [("park", "warning"), ("page", "critical")])
 def test_a_crash_loop_is_one_incident(world: World, action: str, severity: str) -> None:
     world.version("2", action)
