@@ -352,7 +352,7 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     reason: EncryptedText = ""
     """Why it has not become healthy. Every reader of the stack sees this, so it never quotes a file."""
     failed_task: PublicName = ""
-    """The task whose failure has made the cluster roll it back, if one has."""
+    """The task that has made it fail, if one has."""
     ended_at: float = 0.0
     """When it got its outcome; 0 while it has none."""
     has_stalled: bool = False

@@ -37,7 +37,7 @@ class DeploymentView(ApiModel):
     reason: str = ""
     """Why it has not become healthy."""
     failed_task: str = ""
-    """The task whose failure has made the cluster roll it back, if one has."""
+    """The task that has made it fail, if one has."""
     progress: str = ""
     """What it is waiting for, if that is not its tasks."""
     awaits_resume: bool = False

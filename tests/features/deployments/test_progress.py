@@ -16,9 +16,9 @@ from swarmlet.model.deployments import (
     RiskKind,
 )
 from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.observed import Health, Liveness, Phase
+from swarmlet.model.observed import Health, LastCrash, Liveness, Phase
 from swarmlet.model.rehearsals import Finding, FindingKind, RollbackVerdict
-from swarmlet.model.service.rollout import RolloutPolicy
+from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.convergence import DEADLINE_MARGIN_S
@@ -476,3 +476,23 @@ def test_failed_service_goes_back_alone_if_the_rollback_of_its_stack_is_refused(
     assert cluster.statuses() == ["healthy", "failed"]
     assert "it cannot be rolled back to deployment 1" in cluster.history()[1].notes[0]
     assert {task.template.image for task in cluster.running()} == {"app:1"}
+
+
+@pytest.mark.parametrize("action", [FailureAction.ROLLBACK, FailureAction.PAUSE])
+def test_failed_task_is_one_of_the_deployment_that_has_failed(cluster: Releases, action: FailureAction) -> None:
+    cluster.release(service("app:1"))
+    cluster.activate(service("app:bad"))
+    cluster.run(2)
+    (earlier_task,) = [task for task in cluster.tasks(APP) if task.template.image == "app:bad"]
+    cluster.run_until(2, DeploymentStatus.ROLLED_BACK)
+    cluster.stuck_images.add("app:bad")
+    cluster.activate(service("app:bad", rollout=RolloutPolicy(update=UpdatePolicy(failure_action=action))))
+    cluster.run(2)
+    (task,) = [task for task in cluster.tasks(APP) if task.may_start and task.revision == earlier_task.revision]
+
+    crash = LastCrash(at=cluster.now, by="exit", exit_code=1)
+    cluster.publish(earlier_task, Phase.EXITED, exit_code=1, last_crash=crash)
+    cluster.publish(task, Phase.RUNNING, Health.UNHEALTHY)
+    cluster.run(GRACE_S + 10)
+
+    assert cluster.stored(4).value.failed_task == task.id

@@ -175,7 +175,7 @@ def require_success(client: ApiClient, view: DeploymentView) -> None:
     # Both paths raise. Only a failure that has reached the stack's services is worth a diagnosis of them.
     if not (view.status.is_failure and view.activated_at):
         raise NotConverged(cause, remedy)
-    with diagnose_on_failure(client, view.stack, view.failed_task):
+    with diagnose_on_failure(client, view.stack, view.failed_task, view.changed):
         raise NotConverged(cause, remedy)
 
 

@@ -150,8 +150,9 @@ def _record_outcome(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Tr
         return None
     status = outcome.status
     judged = deployment.with_status(status, inputs.now, reason=outcome.reason, has_stalled=outcome.has_stalled)
-    if status is DeploymentStatus.ROLLING_BACK:
-        judged = judged.model_copy(update={"failed_task": find_failed_task(inputs.state, inputs.observed, deployment)})
+    has_failed = status in (DeploymentStatus.FAILED, DeploymentStatus.ROLLING_BACK)
+    failed_task = find_failed_task(inputs.state, inputs.observed, deployment) if has_failed else ""
+    judged = judged.model_copy(update={"failed_task": failed_task})
     if status is DeploymentStatus.HEALTHY:
         judged = judged.model_copy(update={"image_ids": losses.list_unpinned_image_ids(inputs, deployment.stack)})
     if not deployment.is_rollback:

@@ -283,7 +283,7 @@ def _revision_facts(
     revision: Revision, earlier: list[Revision], decrypt: SpecDecryptor, policy: Mapping[str, str]
 ) -> RevisionFacts:
     """Compare a revision with the last healthy one in `earlier`, and their policies with the current `policy`."""
-    healthy = next((entry for entry in earlier if entry.outcome is RevisionOutcome.HEALTHY), None)
+    healthy = next((entry for entry in earlier if entry.has_worked), None)
     changes = tuple(_describe_changes(healthy, revision, decrypt)) if healthy else ()
     if len(changes) > CHANGES_MAX:
         changes = (*changes[:CHANGES_MAX], f"and {len(changes) - CHANGES_MAX} more")

@@ -85,13 +85,19 @@ def find_failed_task(state: ClusterState, observed: ObservedState, deployment: D
     # A failed migration also fails the rollouts that wait for it.
     suspects = [service for service in services if has_failed_run(state, service)]
     suspects += [service for service in services if _find_failure(state, deployment, service)]
+    unready_ids = []
     for service in suspects:
         for task in (stored.value for stored in state.tasks_of(service.id)):
+            # An earlier attempt may have left stopped tasks of the same revision.
+            is_left_over = task.created_at < deployment.activated_at and not task.may_start
+            if is_left_over or task.revision != deployment.changed[service.spec.name]:
+                continue
             status = observed.status_of(task)
-            has_crashed = task.final_exit_code or (status is not None and status.last_crash is not None)
-            if has_crashed and task.revision == deployment.changed[service.spec.name]:
+            if task.final_exit_code or (status is not None and status.last_crash is not None):
                 return task.id
-    return ""
+            if task.may_start and status is not None and not status.ready:
+                unready_ids.append(task.id)
+    return next(iter(unready_ids), "")
 
 
 def list_awaited_services(state: ClusterState, deployment: Deployment) -> list[Service]:
