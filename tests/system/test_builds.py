@@ -255,6 +255,15 @@ def test_changed_heredoc_is_not_cached(project: Project, step: str) -> None:
         assert project.read_image()[1]["out"] == f"{argument}\n".encode()
 
 
+def read_stored_files(project: Project) -> list[bytes]:
+    """Return the contents of the agent's files and logs, or nothing if one of them has vanished meanwhile."""
+    stored = [path for path in project.agent.data_directory.rglob("*") if path.is_file()]
+    try:
+        return [path.read_bytes() for path in (*stored, *project.host.directory.glob("*.log"))]
+    except FileNotFoundError:
+        return []
+
+
 @pytest.mark.parametrize("ignored", ["", "*\n!app"], ids=["podman-28334", "podman-25314"])
 @pytest.mark.parametrize("project", [*PODMAN_ENGINES, "docker-containerd"], indirect=True)
 def test_secrets_reach_the_build_and_nothing_else(project: Project, ignored: str) -> None:
@@ -282,8 +291,7 @@ def test_secrets_reach_the_build_and_nothing_else(project: Project, ignored: str
     copied = {name.removeprefix("c/") for name in files if name.startswith("c/")}
     assert copied == ({"app"} if ignored else {"app", "Dockerfile", "compose.yaml"})
     assert output.count(" is (hidden)\n") == 3
-    stored = [path for path in project.agent.data_directory.rglob("*") if path.is_file()]
-    logs = [path.read_bytes() for path in (*stored, *project.host.directory.glob("*.log"))]
+    logs = eventually("no file is renamed while they are read", lambda: read_stored_files(project))
     everything = b"".join((output.encode(), config, *files.values(), *logs))
     assert [part for part in (b"$4711", b"secret-471") if part in everything] == []
     assert project.agent.get("/v1/secrets")["items"] == []
