@@ -256,12 +256,9 @@ def test_changed_heredoc_is_not_cached(project: Project, step: str) -> None:
 
 
 def read_stored_files(project: Project) -> list[bytes]:
-    """Return the contents of the agent's files and logs, or nothing if one of them has vanished meanwhile."""
+    """Return the contents of the agent's files and logs."""
     stored = [path for path in project.agent.data_directory.rglob("*") if path.is_file()]
-    try:
-        return [path.read_bytes() for path in (*stored, *project.host.directory.glob("*.log"))]
-    except FileNotFoundError:
-        return []
+    return [path.read_bytes() for path in (*stored, *project.host.directory.glob("*.log"))]
 
 
 @pytest.mark.parametrize("ignored", ["", "*\n!app"], ids=["podman-28334", "podman-25314"])
