@@ -116,10 +116,13 @@ def test_the_example_passes_mypy(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("name", REMOVABLE)
-def test_the_other_features_do_not_need_a_removed_one(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("remaining", [*REMOVABLE, ""], ids=[*REMOVABLE, "required"])
+def test_a_feature_needs_none_of_the_other_removable_ones(remaining: str, tmp_path: Path) -> None:
+    """Each feature's tests run once, without all the others that can be removed."""
     copy_from_checkout(tmp_path, "swarmlet", "tests", "tools", "configs", "docs", "scripts", ".mypy_cache")
-    remove_feature(tmp_path, name)
+    for name in REMOVABLE:
+        if name != remaining:
+            remove_feature(tmp_path, name)
 
     run_python_module(tmp_path, "mypy")
-    run_python_module(tmp_path, "pytest", "--quiet", "--tier=fast", "tests/features")
+    run_python_module(tmp_path, "pytest", "--quiet", "--tier=fast", f"tests/features/{remaining}")
