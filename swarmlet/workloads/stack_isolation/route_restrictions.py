@@ -329,8 +329,8 @@ class _OriginalRoutes:
     def restrict(self, copied: _CopiedRoute, original_matches: Sequence[OriginalRoute]) -> HttpPolicy:
         """Return the policy that a route of the copy needs for requests that match these routes in the original."""
         policy = copied.policy
-        # A redirect reaches no task, so it needs no restrictions.
-        if policy.redirect:
+        # A redirect or a denial reaches no task, so it needs no restrictions.
+        if policy.redirect or policy.is_denied:
             return policy
         # If the original sends these requests to another service, port or path, its routes alone may be too lax.
         if not any(_has_same_target(copied.service, copied.route, policy, route) for route in original_matches):

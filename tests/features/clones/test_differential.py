@@ -407,3 +407,20 @@ async def test_copy_serves_the_clients_that_its_original_serves(later_files: Sta
         statuses = [(await send(running, client, "copy.dev.example", path)).status for client, path in requests]
 
     assert statuses == [200, 403, 200, 200]
+
+
+def test_denial_that_one_host_adds_is_not_changed_later_by_another_host() -> None:
+    def a_stack_with(name: str, *declared: tuple[str, str, HttpPolicy]) -> StackSpec:
+        ingress = tuple(HttpRoute(host=host, path=path, port=80, policy=policy) for host, path, policy in declared)
+        web = ServiceSpec(name="web", template=TaskTemplate(image="web:1", ingress_ports=PORTS), ingress=ingress)
+        return StackSpec(name=name, services={"web": web})
+
+    original = a_stack_with(
+        "shop",
+        (MAIN_HOST, "/", HttpPolicy(is_denied=True)),
+        (MAIN_HOST, "/admin", HttpPolicy(is_internal=True)),
+        (ADMIN_HOST, "/other", HttpPolicy()),
+    )
+    later_files = a_stack_with("copy", ("admin-shop.test", "/ad", HttpPolicy()))
+
+    build_table(Scenario(original, a_stack_with("other"), later_files, ""))  # it asserts that the copy stays the same
