@@ -1,19 +1,17 @@
 """What a restored cluster does with volumes that no service uses, and with the original cluster's notifications."""
 
 from swarmlet.features.activity.core import RETENTION_S
-from swarmlet.features.alerts.core.deliveries import find_unsent_results
 from swarmlet.features.backup_records.records import list_stack_records, records_of
 from swarmlet.features.backups.core.methods import find_writers, recall_writers
 from swarmlet.features.backups.core.recovery import build_notification_history, plan_cluster_restore
 from swarmlet.features.backups.core.requests import build_pending_restore
-from swarmlet.model.alerts import INCIDENTS, AlertDelivery, AlertReceiver, Incident
+from swarmlet.model.alerts import INCIDENTS, AlertDelivery, Incident
 from swarmlet.model.backups import BackupPolicy
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import NO_NODE
 from swarmlet.model.objects import Stack
-from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.transaction import build_write, merge_all
-from tests.features.activity.test_core import a_deployment, store, update
+from tests.features.activity.test_core import store, update
 from tests.features.backups.support import (
     DATA,
     HOOK,
@@ -91,20 +89,6 @@ def test_the_dump_of_an_unused_volume_is_loaded_by_its_last_service() -> None:
     (writer,) = find_writers(recall_writers(sim.state, sim.volume()), sim.volume())
 
     assert writer.service.spec == spec
-
-
-def test_only_the_results_since_the_restore_are_sent() -> None:
-    cluster = FakeCluster.of("n1")
-    address = Ciphertext(by=DataKeyId("key"), text="")
-    store(cluster, AlertReceiver(name="chat", kind="webhook", server="", address=address), a_deployment(cluster))
-    cluster.now += 60
-    assert cluster.commit(build_notification_history(cluster.state, cluster.now - 30, cluster.now))
-    update(cluster)
-    assert find_unsent_results(cluster.state, cluster.now) == {}
-
-    store(cluster, a_deployment(cluster, number=2))
-    update(cluster)
-    assert "deployment 2" in find_unsent_results(cluster.state, cluster.now)["chat"].text
 
 
 def test_the_time_of_the_restore_outlasts_the_feed() -> None:

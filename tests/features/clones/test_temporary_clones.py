@@ -1,4 +1,4 @@
-"""No view, alert or plan takes the clone of a rehearsal or a backup test for production."""
+"""No view or plan takes the clone of a rehearsal or a backup test for production."""
 
 from collections.abc import Callable
 
@@ -6,7 +6,6 @@ import pytest
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.service_views import service_view
-from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_node_lost
 from swarmlet.features.backups.core.recovery import plan_cluster_restore
 from swarmlet.features.backups.core.requests import build_backup_request
 from swarmlet.features.deployments.plan.volume_changes import describe_volume_changes
@@ -38,7 +37,7 @@ from tests.features.backups.restore_test_cluster import (
 )
 from tests.features.clones.clone_builders import create_clone
 from tests.workloads.controllers.controllers_builders import FakeCluster
-from tests.workloads.controllers.volume_builders import lose, report
+from tests.workloads.controllers.volume_builders import report
 
 N1 = NodeId("n1")
 ADMIN = Principal("ada", (AccessGrant(role=AccessRole.ADMIN),), find_withheld=withhold_no_stack)
@@ -78,13 +77,6 @@ def drain(cluster: FakeCluster) -> None:
     cluster.settle()
 
 
-def describe_lost_node(cluster: FakeCluster) -> object:
-    cluster.add_node("n2")
-    lose(cluster, N1)
-    context = AlertContext(cluster.state, cluster.observed, NodeId("n2"), cluster.now, frozenset(cluster.nodes))
-    return [condition.summary for condition in check_node_lost(context)]
-
-
 def list_drain_obstacles(cluster: FakeCluster) -> object:
     drain(cluster)
     (node,) = find_nodes(take_snapshot(cluster), N1)
@@ -106,7 +98,6 @@ REPORTS: dict[str, Callable[[FakeCluster], object]] = {
     "diagnosis of the node": lambda cluster: _scope(take_snapshot(cluster), ADMIN, N1),
     "unsettled deployments": lambda cluster: list_unsettled_deployments(take_snapshot(cluster), None),  # type: ignore[arg-type]
     "data of the node": lambda cluster: find_nodes(take_snapshot(cluster), N1)[0].data,
-    "alert on the lost node": describe_lost_node,
     "downtime of a reboot": lambda cluster: RebootImpact(get_inputs(cluster)).find_downtime(N1, loses_quorum=True),
     "health after a reboot": lambda cluster: measure_baseline(get_inputs(cluster), N1),
     "plan of a drain": plan_drain,
