@@ -248,7 +248,7 @@ def test_stack_is_kept_if_docker_cannot_take_over(node: DockerNode) -> None:
     process = start_until_serving(node)
     try:
         node.hook("ps", "exit 1", is_lasting=True)
-        assert "swarmlet serves shop" in finish(process)
+        assert "shop is now served by swarmlet" in finish(process)
     finally:
         node.hook("ps", "")
     node.check_only_server("swarmlet")
