@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.common_endpoints import LIST_NODES
+from swarmlet.api.queries import LossQuery
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.losses import Destruction, destroy_all
 from swarmlet.cli.options import DRY_RUN, confirm, is_interactive
@@ -150,7 +151,8 @@ def discard_snapshot(client: ApiClient, volume: str, operation: VolumeOperationV
         if not operation.is_finished:
             client.call(CANCEL_VOLUME_OPERATION, operation.id)
         elif operation.step == "done":
-            client.call(REMOVE_SNAPSHOT, volume, operation.snapshot)
+            # This command has taken it only to read it, whatever its name suggests.
+            client.call(REMOVE_SNAPSHOT, volume, operation.snapshot, consent=LossQuery(force=True))
     except SwarmletError as error:
         command = f"swarmlet volume rm {volume} --snapshot {operation.snapshot}"
         print_warnings(
