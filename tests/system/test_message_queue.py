@@ -16,7 +16,7 @@ from lab.volumes import boot
 from tests.system.databases import image_store, output
 
 pytestmark = pytest.mark.full
-FILES = Path(__file__).parent / "applications" / "orders"
+FILES = Path(__file__).parent / "applications" / "message_queue"
 WITHIN_S = 240.0
 ORDERS_PER_STEP = 5
 
