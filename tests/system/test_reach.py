@@ -208,7 +208,8 @@ def a_caller(rng: random.Random, stack: str, hosts: Collection[str]) -> Caller:
 
 def caller_declaration(caller: Caller, stack: str) -> dict[str, Any]:
     names = {full_name(network, stack): network for network in NETWORKS}
-    return {caller.kind: names.get(caller.who, caller.who), "ports": list(caller.ports)}
+    ports = {"ports": list(caller.ports)} if caller.ports else {}
+    return {caller.kind: names.get(caller.who, caller.who), **ports}
 
 
 def full_name(network: str, stack: str) -> str:
