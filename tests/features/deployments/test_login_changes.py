@@ -129,6 +129,20 @@ def test_password_is_blamed_if_nothing_else_has_changed_unless_the_old_one_was_r
     assert not any("restore" in note for note in cluster.stored(2).value.notes)
 
 
+def test_verdict_waits_for_the_record_of_a_crash() -> None:
+    cluster = change_password(describe("old", migration="1"), describe("new", app="2", migration="2"))
+    task = find_task(cluster, "migrate", "new")
+    cluster.stuck_images.add(task.template.image)
+    cluster.publish(task, Phase.EXITED, exit_code=1, never_ready=True)
+    cluster.run(6)
+
+    crash(cluster, task, Phase.EXITED, is_login_refused=True)
+    cluster.stuck_images.clear()
+    cluster.run(60)
+
+    assert list_running(cluster) == {("db:1", "old"), ("app:1", "old")}
+
+
 def test_cancelled_deployment_keeps_the_new_password() -> None:
     cluster = change_password(describe("old"), describe("new", app="2"))
 

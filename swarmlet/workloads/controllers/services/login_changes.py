@@ -25,6 +25,9 @@ from swarmlet.model.stack_memory import STACK_MEMORIES, LoginChange, LoginHolder
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
+CRASH_RECORD_WAIT_S = 15.0
+"""A node reports an exit at once, and its cause only after it has read the task's output."""
+
 
 def find_login_change(state: ClusterState, stack: StackName, since: float) -> LoginChange | None:
     """Return the stack's last change of a database's login, if that came after a time."""
@@ -58,11 +61,22 @@ def is_refused(status: TaskStatus | None) -> bool:
     )
 
 
+def awaits_crash_record(state: ClusterState, observed: ObservedState, failed: Deployment) -> bool:
+    """Return whether a task has crashed, and its node has yet to say whether its login was refused."""
+    change = _find_unjudged_change(state, failed)
+    if change is None:
+        return False
+    for holder in change.holders:
+        for _, status in _list_statuses(state, observed, failed.stack, holder, change):
+            if status.exit_code and status.last_crash is None:
+                return True
+    return False
+
+
 def build_login_verdict(state: ClusterState, observed: ObservedState, failed: Deployment) -> Transaction | None:
     """Return the transaction that records what a failure shows of a new login, unless there is nothing to judge."""
-    target = state.last_healthy_deployment(failed)
-    change = find_login_change(state, failed.stack, target.activated_at if target else 0.0)
-    if change is None or change.verdict is not LoginVerdict.UNJUDGED:
+    change = _find_unjudged_change(state, failed)
+    if change is None:
         return None
     judged = change.model_copy(update={"verdict": _judge(state, observed, failed, change)})
     memory = state.tables[STACK_MEMORIES].objects[failed.stack]
@@ -112,6 +126,12 @@ def describe_logins(change: LoginChange | None) -> tuple[str, ...]:
         cause = f"{database} probably lacks the new password, since nothing else explains the failure"
     options = " ".join(f"--accept-risk {RiskKind.CHANGES_PASSWORD}:{name}" for name in servers)
     return (f"{cause}. Change it in the database, then deploy again with '{options}'",)
+
+
+def _find_unjudged_change(state: ClusterState, failed: Deployment) -> LoginChange | None:
+    target = state.last_healthy_deployment(failed)
+    change = find_login_change(state, failed.stack, target.activated_at if target else 0.0)
+    return change if change is not None and change.verdict is LoginVerdict.UNJUDGED else None
 
 
 def _judge(state: ClusterState, observed: ObservedState, failed: Deployment, change: LoginChange) -> LoginVerdict:
