@@ -7,6 +7,7 @@ from swarmlet.cli.convergence import NotConverged, PausedAtCanaryStep
 from swarmlet.client import ApiClient
 from swarmlet.errors import SwarmletError
 from swarmlet.features.diagnosis.endpoints import DIAGNOSE, TargetQuery
+from swarmlet.model.ids import StackName, service_id
 
 
 @contextmanager
@@ -27,7 +28,7 @@ def diagnose_on_failure(
             findings = client.call(DIAGNOSE, query=TargetQuery(target=failed_task or stack)).findings
         except SwarmletError as error:  # the failed rollout matters more than a failed diagnosis
             raise failed from error
-        if changed_ids := {f"{stack}.{name}" for name in changed_names}:
+        if changed_ids := {service_id(StackName(stack), name) for name in changed_names}:
             findings = [finding for finding in findings if not changed_ids.isdisjoint(finding.affects)]
         if not findings or findings[0].cause == "unknown":
             raise
