@@ -39,9 +39,7 @@ def undo(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction |
     Returns None while its tasks stop, or a node examines their crash.
     """
     deployment = stored.value
-    # A task that keeps crashing without a record must not postpone the rollback for ever.
-    may_wait = abs(inputs.now - deployment.timeline[-1].at) < login_changes.CRASH_RECORD_WAIT_S
-    if may_wait and login_changes.awaits_crash_record(inputs.state, inputs.observed, deployment):
+    if login_changes.awaits_crash_record(inputs.state, inputs.observed, deployment, inputs.now):
         return None
     if login_verdict := login_changes.build_login_verdict(inputs.state, inputs.observed, deployment):
         return login_verdict.with_preconditions(stored.unchanged_precondition)

@@ -61,10 +61,11 @@ def is_refused(status: TaskStatus | None) -> bool:
     )
 
 
-def awaits_crash_record(state: ClusterState, observed: ObservedState, failed: Deployment) -> bool:
+def awaits_crash_record(state: ClusterState, observed: ObservedState, failed: Deployment, now: float) -> bool:
     """Return whether a task has crashed, and its node has yet to say whether its login was refused."""
     change = _find_unjudged_change(state, failed)
-    if change is None:
+    # A task that keeps crashing without a record must not postpone the rollback for ever.
+    if change is None or abs(now - failed.timeline[-1].at) >= CRASH_RECORD_WAIT_S:
         return False
     for holder in change.holders:
         for _, status in _list_statuses(state, observed, failed.stack, holder, change):
