@@ -243,6 +243,10 @@ class JobLife(SlowLeaders):
         assert [run for run in cluster.runs() if run.state.is_active] == []
         assert cluster.alive_tasks() == []
         cluster.settle()
+        if cluster.state.services[WORK].value.spec.job is None:
+            # The job's run has failed, and the stack has returned to the release in which it was a service.
+            assert cluster.state.rollouts[WORK].value.rollback
+            return
         assert cluster.runs()
         kept = Counter(run.state is RunState.SUCCEEDED for run in cluster.runs()[:-1])
         assert kept[True] <= self.history and kept[False] <= self.history
