@@ -473,14 +473,21 @@ class ClusterState:
     def last_healthy_revision(self, service: ServiceId, excluded_revision: RevisionHash) -> Revision | None:
         """Return a service's newest revision that has worked, other than `excluded_revision`, as a rollback's target.
 
-        A revision is skipped if a later rollout of the same template has failed.
+        A revision is skipped if a later rollout of the same template has failed, or if its crash loop was ended by a
+        return to an earlier template.
         """
         excluded = {excluded_revision}
-        for _, entry in sorted(self.history.get(service, {}).items(), reverse=True):
-            if entry.value.has_worked and entry.value.revision not in excluded:
-                return entry.value
-            if entry.value.outcome is RevisionOutcome.FAILED:
-                excluded.add(entry.value.revision)
+        remaining = [entry.value for _, entry in sorted(self.history.get(service, {}).items())]
+        successor_hash = None
+        while remaining:
+            entry = remaining.pop()
+            has_failed = entry.outcome is RevisionOutcome.FAILED
+            was_reverted = has_failed and any(earlier.revision == successor_hash for earlier in remaining)
+            if entry.has_worked and entry.revision not in excluded and not was_reverted:
+                return entry
+            if has_failed:
+                excluded.add(entry.revision)
+            successor_hash = entry.revision
         return None
 
     def job_runs_of(self, service: ServiceId) -> list[Versioned[JobRun]]:

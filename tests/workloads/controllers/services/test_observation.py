@@ -125,6 +125,19 @@ def test_revision_that_was_rolled_back_for_a_crash_loop_is_no_rollback_target() 
     assert cluster.state.last_healthy_revision(APP, rollout_of(cluster).revision) is None
 
 
+def test_crash_looped_revision_whose_rollback_has_kept_its_baseline_is_no_rollback_target() -> None:
+    cluster = an_update(a_release("1"), a_release("2"))
+    cluster.settle()
+    report_ready(cluster, "2", crash_looping=True, restarts=4)
+    baseline = cluster.state.history[APP][2].value.baseline
+    assert cluster.commit(roll_back_service(cluster.state, APP, None, cluster.now))
+
+    # Version 4 has stored it so.
+    assert cluster.commit(cluster.state.history[APP][2].build_update(baseline=baseline))
+
+    assert cluster.state.last_healthy_revision(APP, rollout_of(cluster).revision) is None
+
+
 def test_revision_is_healthy_again_when_its_crash_loop_ends() -> None:
     cluster = an_update(a_release("1"), a_release("2"))
     cluster.settle()
