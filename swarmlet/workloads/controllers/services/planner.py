@@ -107,6 +107,7 @@ def _plan_rollout_and_evictions(view: ClusterView, plan: ServicePlan) -> None:
     # Decide the stops first, because which slots need a new task depends on the tasks that remain.
     for stop in rollout.stop_obsolete_tasks(view, plan.slots.values(), context, plan.service_guard):
         plan.stops[stop.record.id] = stop
+    _stop_tasks_without_successor(view, plan, context)
     plan.remove_stopping_tasks()
     stop_next_batch(view, plan, context)  # only if the rollout stops old tasks before it starts new ones
     _stop_evicted_tasks(view, plan, context)
@@ -207,7 +208,10 @@ def _start_plan(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan
         newest_by_slot[slot_key(record.task, mode)] = record
 
     desired_slots = _list_desired_slots(view, service)
-    excused_count = _count_excused_slots(view, service, desired_slots, newest_by_slot)
+    if mode is ServiceMode.GLOBAL:
+        excused_count = _count_excused_slots(view, service, desired_slots, newest_by_slot)
+    else:
+        excused_count = _count_replicas_of_absent_nodes(view, service, len(desired_slots))
     progress = RolloutProgress.load_or_start(view, versioned, len(desired_slots) - excused_count)
     plan = ServicePlan(
         service=service,
@@ -235,8 +239,6 @@ def _count_excused_slots(
     Such a node lacks room whatever the release. The rollout neither waits for it nor counts it as unavailable. It
     still gets a task as soon as it has room.
     """
-    if service.spec.mode is not ServiceMode.GLOBAL:
-        return 0
     empty_node_ids = []
     for slot in desired_slots:
         last_task = newest_tasks.get(slot)
@@ -251,6 +253,36 @@ def _count_excused_slots(
     if earlier is None or earlier.spec.mode is not ServiceMode.GLOBAL:
         return 0
     return sum(view.eligibility.allows_service(view.nodes[node_id].node, earlier.spec) for node_id in empty_node_ids)
+
+
+def _count_replicas_of_absent_nodes(view: ClusterView, service: Service, replicas: int) -> int:
+    """Count the replicas that a limit per node keeps from running until the nodes that are down have returned.
+
+    The rollout treats them like those of a global service. Replicas with data of their own are never excused, since
+    they may form a quorum.
+    """
+    spec = service.spec
+    per_node_max = 1 if spec.template.host_ports else spec.placement.per_node_max
+    if not per_node_max or _has_fixed_indexes(view, service):
+        return 0
+    eligible_nodes = [record for record in view.nodes.values() if view.eligibility.allows_service(record.node, spec)]
+    present_room = per_node_max * sum(record.is_up for record in eligible_nodes)
+    if not present_room or replicas > per_node_max * len(eligible_nodes):
+        return 0  # the release itself asks for too much
+    return max(0, replicas - present_room)
+
+
+def _stop_tasks_without_successor(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
+    """Stop the last old tasks once the new revision has all the replicas that the present nodes have room for."""
+    lacks_room = not plan.is_global and context.desired_replicas < plan.desired_replicas
+    if not lacks_room or context.is_halted or context.canary_slots_max is not None:
+        return
+    if len(rollout.available_new_tasks(view, plan.slots.values(), context.policy)) < context.desired_replicas:
+        return
+    for record in plan.tasks_in_slots():
+        slot = plan.slots[slot_key(record.task, plan.service.spec.mode)]
+        if record.task.revision != context.revision and not slot.updated:
+            plan.stop_task(record, "replaced by a new revision", plan.service_guard, if_others_stay=True)
 
 
 def _select_kept_tasks(view: ClusterView, plan: ServicePlan) -> dict[SlotKey, list[TaskRecord]]:

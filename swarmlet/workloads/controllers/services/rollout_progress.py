@@ -74,7 +74,7 @@ class RolloutProgress(Struct):
     view: ClusterView
     service: Versioned[Service]
     desired_replicas: int
-    """The slots that the rollout must fill. A global service's nodes that never had room for it are left out."""
+    """The slots that the rollout must fill. Those that lack room whatever the release are left out."""
     rollout: Rollout
     """The rollout record as it will be after this pass."""
     rollback_transaction: Transaction | None = None
@@ -505,7 +505,8 @@ class RolloutProgress(Struct):
 
     def fail_if_stalled(self, reason: str) -> None:
         """Fail a blocked rollout that has made no progress for a task's whole deadline."""
-        if not self._can_fail:
+        # A paused rollback would leave both releases serving, even after the obstacle has gone.
+        if not self._can_fail or self._is_rolling_back:
             return
         service = self.service.value
         tasks = self.view.tasks_of(service.id)
