@@ -36,6 +36,8 @@ FILES_PER_DIRECTORY = 1000
 PGBENCH_S = 4
 SSH_PORT = 2222
 COPY_TIMEOUT_S = 600.0
+TESTED = ("ok", "partial")
+"""The states after a backup's test. The ballast is an unlogged table, which makes a backup partial."""
 
 
 def start_database(lab: Cluster, name: str, port: int, replicas: int, **options: str) -> tuple[Ledger, Volume]:
@@ -59,9 +61,11 @@ def measure_backups(ledger: Ledger, volume: Volume, rounds: int) -> list[float]:
             began_at = ledger.wait_for_commit()
             agent.cli("backup", "run", volume.inspect()["stack"], "--detach")
             path = f"/v1/volume-backups/{volume.name}"
-            eventually("it is stored", lambda p=path: agent.get(p)["state"] in ("testing", "ok"), COPY_TIMEOUT_S, 0.5)
+            eventually(
+                "it is stored", lambda p=path: agent.get(p)["state"] in ("testing", *TESTED), COPY_TIMEOUT_S, 0.5
+            )
             waits_s.append(ledger.longest_outage_s(began_at))
-        eventually("it is tested", lambda p=path: agent.get(p)["state"] == "ok", COPY_TIMEOUT_S, 0.5)
+        eventually("it is tested", lambda p=path: agent.get(p)["state"] in TESTED, COPY_TIMEOUT_S, 0.5)
     return waits_s
 
 
@@ -156,7 +160,7 @@ def measure_many_files(lab: Cluster, file_count: int, rounds: int) -> Row:
     ledger, volume = start_database(lab, "many", 6003, replicas=1)
     # `measure_backups` has set a destination, so a first backup starts by itself, and its snapshot excludes a move.
     path = f"/v1/volume-backups/{volume.name}"
-    eventually("it is backed up", lambda: lab.agents[0].get(path)["state"] == "ok", COPY_TIMEOUT_S, 0.5)
+    eventually("it is backed up", lambda: lab.agents[0].get(path)["state"] in TESTED, COPY_TIMEOUT_S, 0.5)
     root = volumes_directory(volume.primary()) / Volume(lab, "many_files").inspect()["id"] / "data"
     for number in range(file_count):
         directory = root / str(number // FILES_PER_DIRECTORY)
