@@ -158,7 +158,8 @@ def measure_moves(ledger: Ledger, volume: Volume, size_mb: int, rounds: int) -> 
 
 def measure_many_files(lab: Cluster, file_count: int, rounds: int) -> Row:
     ledger, volume = start_database(lab, "many", 6003, replicas=1)
-    # `measure_backups` has set a destination, so a first backup starts by itself, and its snapshot excludes a move.
+    # The first backup would start by itself after some minutes, and its snapshot excludes a move.
+    lab.agents[0].cli("backup", "run", "many", "--detach")
     path = f"/v1/volume-backups/{volume.name}"
     eventually("it is backed up", lambda: lab.agents[0].get(path)["state"] in TESTED, COPY_TIMEOUT_S, 0.5)
     root = volumes_directory(volume.primary()) / Volume(lab, "many_files").inspect()["id"] / "data"
