@@ -25,6 +25,7 @@ from swarmlet.cluster.transport import CannotListen, PeerHooks, PeerNetwork
 from swarmlet.cluster.transport.accepting import BATCH_MAX
 from swarmlet.cluster.transport.sockets import abort_lost_connections, open_listener
 from swarmlet.dataplane.ingress.canary_counter import CountsByTask
+from swarmlet.dataplane.ingress.outcome_counter import ShapeOutcomes
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
 from swarmlet.dataplane.policy.relay_guard import RelayPolicyChecker
 from swarmlet.dataplane.protocol.directory import ServiceEntry
@@ -69,6 +70,8 @@ class DataPlaneHooks(Struct, frozen=True, kw_only=True):
     """Called when a service that can scale to zero receives traffic."""
     on_canary_counts: Callable[[CountsByTask], None]
     """Called with the response to a request for canary counts."""
+    on_outcomes: Callable[[list[ShapeOutcomes]], None]
+    """Called once a second with the outcomes of the ingress's requests, if it has had any."""
     on_refused: RecordRefusal
     """Called for a refused connection."""
     on_firewall_installed: Callable[[], None]
@@ -414,9 +417,13 @@ class DataPlane:
         """Return the ingress request metrics."""
         return self._ingress.collect_metrics() if self._ingress is not None else []
 
-    def list_sampled_urls(self, stack: str, stack_created: int) -> list[str]:
-        """Return URLs that this process has recently served for a stack."""
-        return self._ingress.list_sampled_urls(stack, stack_created) if self._ingress is not None else []
+    def answer_stack_query(self, kind: str, stack: str, stack_created: int) -> list[Any]:
+        """Return the URLs that this process has recently served for a stack, or its copies of the stack's requests."""
+        if self._ingress is None:
+            return []
+        if kind == ControlKind.MIRROR_REQUEST:
+            return self._ingress.collect_mirrored(stack, stack_created)
+        return self._ingress.list_sampled_urls(stack, stack_created)
 
     async def tick(self) -> None:
         """Run periodic housekeeping. Call about once a second."""
@@ -424,6 +431,8 @@ class DataPlane:
         busy_services = self.proxy.busy_scale_to_zero_services()
         if self._ingress is not None:
             self._ingress.tick()
+            if outcomes := self._ingress.collect_outcomes():
+                self.hooks.on_outcomes(outcomes)
             busy_services |= self._ingress.busy_scale_to_zero_services()
         for service in busy_services:
             self._report_service_use(service)

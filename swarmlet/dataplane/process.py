@@ -36,7 +36,7 @@ from swarmlet.dataplane.protocol.messages import (
     short_socket_path,
     write_message,
 )
-from swarmlet.dataplane.workers import WorkerPool
+from swarmlet.dataplane.workers import STACK_QUERIES, WorkerPool
 
 TICK_S = 1.0
 BUFFERED_EVENTS_MAX = 200
@@ -58,6 +58,7 @@ class DataPlaneProcess:
             offload_client=lambda published, client: self._workers.dispatch_client(published, client),  # noqa: PLW0108
             on_service_used=partial(self._send_to_agent, ControlKind.SERVICE_USED),
             on_canary_counts=partial(self._send_to_agent, ControlKind.CANARY_COUNTS),
+            on_outcomes=partial(self._send_to_agent, ControlKind.REQUEST_OUTCOMES),
             on_refused=lambda *refusal: self._plane.notes.record_refusal(*refusal),  # noqa: PLW0108
             on_firewall_installed=self._announce_firewall,
         )
@@ -204,11 +205,10 @@ class DataPlaneProcess:
         elif kind == ControlKind.BLOCKED_ATTEMPTS_REQUEST:
             request_number, stack = fields
             write_message(agent, ControlKind.QUERY_RESULT, request_number, self._plane.notes.count_blocked(stack))
-        elif kind == ControlKind.SAMPLE_REQUEST:
+        elif kind in STACK_QUERIES:
             request_number, *query = fields
-            self._workers.collect_samples(
-                partial(write_message, agent, ControlKind.QUERY_RESULT, request_number), *query
-            )
+            reply = partial(write_message, agent, ControlKind.QUERY_RESULT, request_number)
+            self._workers.answer_stack_query(reply, ControlKind(kind), *query)
         elif self._plane.apply_message(kind, fields):  # any other message is configuration, which may be rejected
             self._workers.broadcast(kind, fields)
             if kind == ControlKind.AUTHORIZED_PEERS:

@@ -20,13 +20,14 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgpack
 import structlog
 
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.dataplane.gate_file import reload_authorized_peers
+from swarmlet.dataplane.ingress.mirror import merge_mirrored
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics, merge_route_metrics
 from swarmlet.dataplane.ingress.samples import merge_samples
 from swarmlet.dataplane.launch import build_command_line, build_environment, launch_process
@@ -53,6 +54,11 @@ REPLY_WAIT_S = 0.2
 SAMPLE_WAIT_S = 2.0
 CLIENTS_PER_BATCH = 64
 CLIENT_HEADER_BYTES_MAX = 256
+STACK_QUERIES: dict[str, Callable[[list[Any]], list[Any]]] = {
+    ControlKind.SAMPLE_REQUEST: merge_samples,
+    ControlKind.MIRROR_REQUEST: merge_mirrored,
+}
+"""The queries about one stack that every process answers, each with the function that merges the answers."""
 
 log = structlog.get_logger()
 
@@ -121,20 +127,21 @@ class WorkerPool:
 
         asyncio.get_running_loop().call_later(REPLY_WAIT_S, reply_for_all)
 
-    def collect_samples(self, reply: Callable[[list[str]], None], stack: str, stack_created: int) -> None:
-        """Collect the URLs that all processes have sampled for a stack, and pass them to the callback."""
-        samples = [self._plane.list_sampled_urls(stack, stack_created)]
+    def answer_stack_query(
+        self, reply: Callable[[list[Any]], None], kind: ControlKind, stack: str, stack_created: int
+    ) -> None:
+        """Put one of `STACK_QUERIES` to all processes, and pass their merged answers to the callback."""
+        samples = [self._plane.answer_stack_query(kind, stack, stack_created)]
 
         async def ask(worker: _Worker) -> None:
             # Clients are distributed round robin, so the others' samples resemble that of a worker that has just died.
             with suppress(TimeoutError):
                 async with asyncio.timeout(SAMPLE_WAIT_S):
-                    urls = await self._queries.ask(worker.control, ControlKind.SAMPLE_REQUEST, stack, stack_created)
-                    samples.append(urls)
+                    samples.append(await self._queries.ask(worker.control, kind, stack, stack_created))
 
         async def ask_all() -> None:
             await asyncio.gather(*map(ask, self._ready))
-            reply(merge_samples(samples))
+            reply(STACK_QUERIES[kind](samples))
 
         self._scope.spawn(ask_all())
 
@@ -240,6 +247,8 @@ class WorkerPool:
                 self._plane.hooks.on_service_used(*fields)  # type: ignore[arg-type]
             case ControlKind.CANARY_COUNTS:
                 self._plane.hooks.on_canary_counts(*fields)  # type: ignore[arg-type]
+            case ControlKind.REQUEST_OUTCOMES:
+                self._plane.hooks.on_outcomes(*fields)  # type: ignore[arg-type]
             case ControlKind.CONNECTION_REFUSED:
                 self._plane.notes.record_refusal(*fields)  # type: ignore[arg-type]
             case ControlKind.LOG:
@@ -327,6 +336,7 @@ async def run_worker(directory: Path, start: StartupState) -> None:
         offload_client=lambda _published, _client: False,  # a worker serves every client that it receives
         on_service_used=partial(write_message, main_process, ControlKind.SERVICE_USED),
         on_canary_counts=partial(write_message, main_process, ControlKind.CANARY_COUNTS),
+        on_outcomes=partial(write_message, main_process, ControlKind.REQUEST_OUTCOMES),
         on_refused=partial(write_message, main_process, ControlKind.CONNECTION_REFUSED),
         on_firewall_installed=lambda: None,  # the firewall belongs to the main process
     )
@@ -373,9 +383,11 @@ async def _receive_messages(
     async for kind, fields in read_messages(reader):
         if kind == ControlKind.PORT_STATS_REQUEST:
             write_message(main_process, ControlKind.PORT_STATS, plane.list_ports())
-        elif kind == ControlKind.SAMPLE_REQUEST:
+        elif kind in STACK_QUERIES:
             request_number, *query = fields
-            write_message(main_process, ControlKind.QUERY_RESULT, request_number, plane.list_sampled_urls(*query))
+            write_message(
+                main_process, ControlKind.QUERY_RESULT, request_number, plane.answer_stack_query(kind, *query)
+            )
         else:
             plane.apply_message(kind, fields)
             clients.on_message_applied()

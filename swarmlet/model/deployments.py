@@ -16,7 +16,8 @@ from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.frozen import FieldOf, FrozenModel, StoredModel
 from swarmlet.model.ids import NodeId, RevisionHash, StackName, VolumeId
 from swarmlet.model.maintenance_window import parse_window
-from swarmlet.model.rehearsals import FindingKind, RehearsalReport, RollbackVerdict
+from swarmlet.model.probation import Probation, Regression, Symptom
+from swarmlet.model.rehearsals import DataChange, FindingKind, RehearsalOutcome, RehearsalReport, RollbackVerdict
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.texts import CiphertextBase64, EncryptedText, PublicLocation, PublicName
@@ -251,6 +252,10 @@ class Rehearsal(FrozenModel):
     attempts: int = 0
     """Each new leader starts again with a new clone."""
     report: RehearsalReport | None = None
+    trial_ends_at: float = 0.0
+    """When its trial ends or has ended. 0 if none has begun before the deployment's activation."""
+    trial_clones: tuple[PublicName, ...] = ()
+    """The clones of its trial, while that runs."""
 
 
 class StatusChange(FrozenModel):
@@ -345,6 +350,8 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     """If it is an update: the images that it replaces. It then changes nothing else."""
     window: PublicName = ""
     """For an automatic update, the maintenance window outside which it is not activated without an approval."""
+    ripe_at: float = 0.0
+    """For an automatic update, when its delay ends. The updater resets this once it has checked the images again."""
 
     # Its progress.
     status: DeploymentStatus = DeploymentStatus.BUILDING
@@ -402,6 +409,8 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     """None if its stack's traffic is not measured. The cluster then never restores its snapshot unasked."""
     operations: tuple[PublicName, ...] = ()
     """The volume operations of its snapshot, conversion or restore, while they run."""
+    probation: Probation | None = None
+    """None until it is healthy, and for a copy."""
     rolled_back_by: int = 0
     """The number of the deployment by which the cluster has undone this one."""
 
@@ -474,6 +483,28 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
         return self.binding_report is not None and self.binding_report.rollback is RollbackVerdict.UNSAFE
 
     @property
+    def data_change(self) -> DataChange:
+        """What its rehearsal has shown of its effect on the shape of the data."""
+        return self.binding_report.data_change if self.binding_report else DataChange.UNKNOWN
+
+    @property
+    def regression(self) -> Regression | None:
+        """The harm that it has done since it became healthy, if any."""
+        return self.probation.regression if self.probation else None
+
+    @property
+    def endangers_old_code(self) -> bool:
+        """Whether the earlier release is known or likely to misread the data once this one has run."""
+        has_damaged_data = self.regression is not None and self.regression.symptom is Symptom.LATE_DAMAGE
+        return self.breaks_old_code or self.data_change is DataChange.REWRITTEN or has_damaged_data
+
+    @property
+    def is_in_trial(self) -> bool:
+        """Whether it is an automatic update that has passed its rehearsal, and is being tried on clones."""
+        is_rehearsing = self.status is DeploymentStatus.REHEARSING
+        return is_rehearsing and self.rehearsal is not None and self.rehearsal.trial_ends_at > 0
+
+    @property
     def avoids_overlap(self) -> bool:
         """Whether all old tasks of its changed services stop before any new one starts, and may change the data."""
         return self.breaks_old_code or bool(self.conversions)
@@ -492,9 +523,12 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
         return [risk for risk in self.risks if risk.id not in approved_ids]
 
     def awaits_window(self, now: float) -> bool:
-        """Return whether it is an automatic update whose rehearsal has outlasted the maintenance window."""
+        """Return whether it is an automatic update that waits for its delay or its maintenance window."""
         is_due = self.status is DeploymentStatus.QUEUED and bool(self.window) and not self.approvals
-        return is_due and not parse_window(self.window).contains(now)
+        if not is_due or not self.ripe_at:
+            return is_due and not parse_window(self.window).contains(now)
+        # It is rehearsed early, and a finding holds it at once.
+        return self.binding_report is not None and self.binding_report.outcome is RehearsalOutcome.PASSED
 
     def with_commit_details(self, message: str, commit_author: str) -> Self:
         """Return a copy that has these details if it lacked them, as when it was opened before its checkout."""

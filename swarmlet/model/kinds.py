@@ -55,6 +55,7 @@ from swarmlet.model.machines import (
 )
 from swarmlet.model.oidc import OIDC, OidcProvider
 from swarmlet.model.policy import POLICIES, SecurityPolicy
+from swarmlet.model.probation import PROBATION_LEVEL, REQUEST_RECORDS, RequestRecord
 from swarmlet.model.reboots import REBOOTS, Reboot
 from swarmlet.model.releases.archives import RELEASES, ClusterReleases
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
@@ -228,6 +229,14 @@ KINDS: Mapping[str, ObjectKind] = {
         ),
         ObjectKind(STACK_VARIABLES, StackVariables, encrypted="values", stack=OF_STACK, is_user_data=True),
         ObjectKind(STACK_MEMORIES, StackMemory, since=MEMORY_LEVEL, stack=OF_STACK),
+        ObjectKind(
+            REQUEST_RECORDS,
+            RequestRecord,
+            owners=(OwnerReference(objects.STACKS, "stack"),),
+            writer=AllowedWriter.LEADER,
+            since=PROBATION_LEVEL,
+            stack=OF_STACK,
+        ),
         ObjectKind(CLONES, Clone, stack=StackField("name"), is_user_data=True),
         ObjectKind(GIT_SOURCES, GitSource, encrypted="token", stack=OF_STACK, is_user_data=True),
         ObjectKind(GIT_KEYS, GitKeys, encrypted="private", stack=OF_STACK, is_user_data=True),

@@ -1,7 +1,7 @@
 """The report of a rehearsal, which tries a deployment on a clone of its stack.
 
 A report can quote request paths, file names and task output, so it is as confidential as logs. It never quotes a value
-from a database. Only the outcome, and the summary of a failure, may leave the cluster in a commit status or an alert.
+from a database. Only the outcome, the recommendation and the summary of a failure may leave the cluster.
 """
 
 from collections.abc import Mapping
@@ -68,12 +68,25 @@ class RollbackVerdict(StrEnum):
     NOT_TESTED = "not tested"
 
 
+class DataChange(StrEnum):
+    """What a release does to the shape of its stack's data."""
+
+    UNKNOWN = "unknown"
+    NONE = "none"
+    EXTENDED = "extended"
+    """It adds tables, columns, rows or files, and leaves the rest readable."""
+    REWRITTEN = "rewritten"
+    """It moves, changes or deletes data, so the earlier release is likely to misread that."""
+
+
 class RehearsalReport(FrozenModel):
     """The result of trying a deployment on a clone of its stack."""
 
     outcome: RehearsalOutcome
     summary: EncryptedText
     """The reason for the outcome, and the remedy if it could not be rehearsed."""
+    recommendation: EncryptedText = ""
+    """What is at stake in an approval, and whether to give it. It quotes nothing."""
     findings: tuple[Finding, ...] = ()
     """Most serious first."""
     diagnosis: tuple[EncryptedText, ...] = ()
@@ -84,5 +97,6 @@ class RehearsalReport(FrozenModel):
     """How long some service would have no ready task. Null if the release did not become healthy."""
     rollback: RollbackVerdict = RollbackVerdict.NOT_TESTED
     rollback_reason: EncryptedText = ""
+    data_change: DataChange = DataChange.UNKNOWN
     checked: tuple[EncryptedText, ...] = ()
     not_checked: tuple[EncryptedText, ...] = ()

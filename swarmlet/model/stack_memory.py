@@ -50,11 +50,11 @@ class RememberedRehearsal(FrozenModel):
 
 
 class UndoneRelease(FrozenModel):
-    """A release that someone has undone by a restore."""
+    """A release that someone has undone by a restore, or an update that has regressed."""
 
     deployment: int
     restore: int
-    """The number of the restore's deployment."""
+    """The number of the restore's deployment; 0 after a regression."""
     author: PublicName
     changes: tuple[ServiceChange, ...]
 

@@ -389,6 +389,14 @@ class ClusterState:
         activated = [stored.value for stored in self.deployments.get(stack, {}).values() if stored.value.is_activated]
         return sorted(activated, key=lambda deployment: deployment.position)
 
+    def list_unsettled_updates(self, stack: StackName) -> list[Deployment]:
+        """Return the healthy updates that a stack still runs, and that have neither settled nor regressed."""
+        activated = self.list_activated_deployments(stack)
+        undone = find_undone(activated)
+        updates = [update for update in activated if update.updates and update.number not in undone]
+        healthy_updates = [update for update in updates if update.status is DeploymentStatus.HEALTHY]
+        return [update for update in healthy_updates if update.probation is not None and update.probation.is_open]
+
     def last_healthy_deployment(self, successor: Deployment) -> Deployment | None:
         """Return the last healthy deployment that its stack was at before an activated one, and has not undone."""
         activated = self.list_activated_deployments(successor.stack)

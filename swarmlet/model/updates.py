@@ -81,6 +81,8 @@ class StackUpdates(StoredModel, key=STACK_UPDATES + "{stack}"):
     """Oldest first."""
     problem: EncryptedText = ""
     retry_at: float = 0.0
+    behind_since: float = 0.0
+    """Since when it has lacked an update that it should have taken by itself; 0 if it lacks none."""
 
 
 def describe_updates(updates: Iterable[ImageUpdate]) -> str:

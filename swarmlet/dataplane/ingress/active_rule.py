@@ -6,6 +6,8 @@ from swarmlet.dataplane.ingress.compression import Compressor, restore_entity_ta
 from swarmlet.dataplane.ingress.cpu_budget import StackBudgets
 from swarmlet.dataplane.ingress.forwarding import ClientInfo, ForwardingInfo, Networks
 from swarmlet.dataplane.ingress.heads import Fields, RequestHead, ResponseHead
+from swarmlet.dataplane.ingress.mirror import Mirror
+from swarmlet.dataplane.ingress.outcome_counter import OutcomeCounter
 from swarmlet.dataplane.ingress.patterns import rewrite_path
 from swarmlet.dataplane.ingress.policies import HeaderEdits, RequestPolicies
 from swarmlet.dataplane.ingress.route_metrics import RouteCounters
@@ -37,6 +39,9 @@ class ActiveRule:
         self._prefix = rule.path.rstrip("/").encode() if rule.strips_path else b""
         self.metrics = RouteCounters()
         self.sample = PathSample(rule.path)
+        self.outcomes = OutcomeCounter(b"/#" if rule.is_path_private else b"")
+        self.mirror: Mirror | None = None
+        """Set while a trial wants copies of the requests."""
 
     def exceeds_body_limit(self, body_bytes: int) -> bool:
         """Return whether a request body of this size exceeds the rule's limit. A limit of 0 means none."""

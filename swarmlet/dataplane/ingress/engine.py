@@ -25,6 +25,8 @@ from swarmlet.dataplane.ingress.forwarding import ClientInfo
 from swarmlet.dataplane.ingress.heads import RequestHead
 from swarmlet.dataplane.ingress.http2.library import PACKAGE_NAME, LibraryUnavailable, load_library
 from swarmlet.dataplane.ingress.matching import RuleIndex
+from swarmlet.dataplane.ingress.mirror import Mirror, MirroredRequest, RequestCopy
+from swarmlet.dataplane.ingress.outcome_counter import TIMED_BODY_BYTES_MAX, ShapeOutcomes
 from swarmlet.dataplane.ingress.passthrough import PassthroughRules
 from swarmlet.dataplane.ingress.policies import redirect_to_https
 from swarmlet.dataplane.ingress.pools import PoolResources, UpstreamPool
@@ -69,6 +71,8 @@ class Ingress:
         self._passthrough = PassthroughRules()
         self.access_log = AccessLog(setup.access_log) if setup.access_log else None
         self.canaries = CanaryCounter()
+        self._mirrors: dict[tuple[str, int], Mirror] = {}
+        """By stack and `Rule.stack_created`."""
         self.scope = TaskScope("ingress")
         self.upstreams: set[TaskConnection] = set()
         """Connections to tasks."""
@@ -114,10 +118,14 @@ class Ingress:
 
         # An unchanged rule keeps its dispatcher, and with it its metrics, rate limits and verified passwords.
         self._dispatchers = {rule: previous_dispatchers.get(rule) or self._build_dispatcher(rule) for rule in rules}
-        # A changed rule keeps its sample.
-        samples = {_identify_route(rule): previous.active.sample for rule, previous in previous_dispatchers.items()}
+        # A changed rule keeps what it has learned about its requests.
+        previous_rules = {_identify_route(rule): previous.active for rule, previous in previous_dispatchers.items()}
         for rule, dispatcher in self._dispatchers.items():
-            dispatcher.active.sample = samples.get(_identify_route(rule), dispatcher.active.sample)
+            previous_rule = previous_rules.get(_identify_route(rule), dispatcher.active)
+            dispatcher.active.sample = previous_rule.sample
+            if previous_rule.rule.is_path_private == rule.is_path_private:
+                dispatcher.active.outcomes = previous_rule.outcomes
+        self._assign_mirrors()
         self._index = RuleIndex(self._dispatchers.values())
         self._passthrough.update(self._dispatchers.values())
         self._proxy.set_ingress_ports(self._port_factories() if rules else {})
@@ -209,12 +217,20 @@ class Ingress:
         return rule.requires_https or (rule.plain == "auto" and self.certificates.is_trusted(request.host.decode()))
 
     def _record_request(self, exchange: HttpExchange) -> None:
-        """Record a finished request in the metrics, the sample and the access log."""
+        """Record a finished request in the metrics, the outcomes, the sample, a mirror and the access log."""
         if exchange.rule is not None:
             problem = exchange.reply.reason if isinstance(exchange.reply, UnverifiedBackend) else ""
             exchange.rule.metrics.count(exchange.status, exchange.took_s, problem)
             self.canaries.count(exchange.task, exchange.status, exchange.took_s)
             request = exchange.request
+            # The ingress's own redirects and refusals say nothing about the service.
+            if exchange.reply is None or exchange.status >= 500:
+                took_s = exchange.took_s if 0 <= request.body_bytes <= TIMED_BODY_BYTES_MAX else 0.0
+                exchange.rule.outcomes.count(
+                    request.method, exchange.path, exchange.status, took_s, exchange.client.address
+                )
+            if exchange.copy is not None:
+                _complete_copy(exchange, exchange.copy)
             is_successful = 200 <= exchange.status < 300 or exchange.status == 304
             is_plain_get = request.method == b"GET" and not request.upgrade
             if is_successful and is_plain_get and request.host and exchange.took_s < RESPONSE_S_MAX:
@@ -233,7 +249,28 @@ class Ingress:
                 samples.append(dispatcher.active.sample.list_urls(time.monotonic()))
         return merge_samples(samples)
 
+    def collect_mirrored(self, stack: str, stack_created: int) -> list[MirroredRequest]:
+        """Return the copies of a stack's requests since the last call, and go on copying for a while."""
+        if (stack, stack_created) not in self._mirrors:
+            self._mirrors[stack, stack_created] = Mirror()
+            self._assign_mirrors()
+        return self._mirrors[stack, stack_created].collect(time.monotonic())
+
+    def _assign_mirrors(self) -> None:
+        for rule, dispatcher in self._dispatchers.items():
+            # A trial speaks only plain HTTP/1.1 to its clones.
+            is_plain = not rule.is_http2 and rule.tls is None
+            dispatcher.active.mirror = self._mirrors.get((rule.stack, rule.stack_created)) if is_plain else None
+
     # Periodic work
+
+    def collect_outcomes(self) -> list[ShapeOutcomes]:
+        """Return the outcomes of the requests since the last call."""
+        outcomes: list[ShapeOutcomes] = []
+        for rule, dispatcher in self._dispatchers.items():
+            if rule.service:
+                outcomes += dispatcher.active.outcomes.collect(rule.service)
+        return outcomes
 
     def collect_metrics(self) -> list[RouteMetrics]:
         """Return the metrics of all routes that have served requests."""
@@ -244,7 +281,10 @@ class Ingress:
         ]
 
     def tick(self) -> None:
-        """Close expired idle connections to tasks, and look for a missing library. Call about once a second."""
+        """Close expired idle connections and mirrors, and look for a missing library. Call about once a second."""
+        for stack in [stack for stack, mirror in self._mirrors.items() if mirror.expires_at < time.monotonic()]:
+            del self._mirrors[stack]
+            self._assign_mirrors()
         if self.http2_problem:
             self._check_http2_library()
         now = asyncio.get_running_loop().time()
@@ -270,6 +310,26 @@ class Ingress:
         await self.scope.close()
         for connection in list(self.upstreams):
             connection.reset()
+
+
+def _complete_copy(exchange: HttpExchange, copy: RequestCopy) -> None:
+    """Hand the copy of a finished request to its mirror."""
+    assert exchange.rule is not None and exchange.rule.rule.backend is not None, "it was forwarded"
+    backend = exchange.rule.rule.backend
+    request = exchange.request
+    mirrored = MirroredRequest(
+        service=backend.service.partition(".")[2],
+        port=backend.port,
+        age_s=0.0,
+        label=f"{request.method.decode()} {exchange.rule.outcomes.find_shape(exchange.path).decode()}",
+        method=request.method,
+        authority=request.authority,
+        target=request.path + request.query,
+        fields=tuple(copy.fields),
+        body=bytes(copy.body),
+        set_cookies=copy.set_cookies,
+    )
+    copy.mirror.add(mirrored, exchange.started_at)
 
 
 def _identify_route(rule: Rule) -> tuple[object, ...]:

@@ -25,6 +25,7 @@ from swarmlet.dataplane.ingress.canary_counter import CanaryCounter
 from swarmlet.dataplane.ingress.compression import COMPRESSOR_BYTES, Compressor
 from swarmlet.dataplane.ingress.forwarding import ClientInfo, ForwardingInfo, Networks, resolve_forwarding
 from swarmlet.dataplane.ingress.heads import Fields, RequestHead, ResponseHead, has_body, measure_fields
+from swarmlet.dataplane.ingress.mirror import RequestCopy
 from swarmlet.dataplane.ingress.policies import body_too_large_reply
 from swarmlet.dataplane.ingress.replies import (
     INVALID_RESPONSE,
@@ -190,6 +191,7 @@ class HttpExchange:
         "_upstream",
         "account",
         "client",
+        "copy",
         "is_finished",
         "path",
         "reply",
@@ -261,6 +263,8 @@ class HttpExchange:
         self._compressor: Compressor | None = None
         self._subrequest: HttpExchange | None = None
         """The latest request to an auth service on behalf of this request."""
+        self.copy: RequestCopy | None = None
+        """The copy for a mirror, if the request is mirrored."""
         self._auth_cookies: Fields = []
         """`Set-Cookie` headers with which auth services have renewed the client's session."""
 
@@ -301,6 +305,8 @@ class HttpExchange:
             size_bytes += self._upstream.measure_memory()
         if self._compressor is not None:
             size_bytes += COMPRESSOR_BYTES
+        if self.copy is not None:
+            size_bytes += len(self.copy.body)
         if self._subrequest is not None:
             size_bytes += self._subrequest.measure_memory() + self._subrequest.sent_bytes  # its response is buffered
         return size_bytes
@@ -334,6 +340,8 @@ class HttpExchange:
     def on_request_body(self, data: bytes) -> None:
         """Forward a chunk of the request body, or buffer it until a task is connected."""
         self._request_body_bytes += len(data)
+        if self.copy is not None:
+            self.copy.add_body(data)
         # The limit does not apply after an upgrade, when the data is no longer a request body.
         if (
             self.rule is not None
@@ -449,6 +457,8 @@ class HttpExchange:
             if self.rule is not None and self._upstream is not None:
                 load = self._upstream.load
                 load.record_response(now)
+                if self.copy is not None:
+                    self.copy.note_response(head)
                 self._compressor = self.rule.edit_response(head, self.request, self.client, load.endpoint.task)
                 if self._compressor is not None:
                     self.account.charge_later(COMPRESSOR_BYTES)
@@ -562,6 +572,8 @@ class HttpExchange:
         """Apply the rule's edits to the request, and send it to a backend."""
         # The edits come after authentication, since they may remove the Authorization header.
         rule.edit_request(self.request, forwarded, auth_fields)
+        if rule.mirror is not None:
+            self.copy = rule.mirror.begin_copy(self.request, self._buffered_body)
         self._dispatcher.dispatch(self, ())
 
     def start_subrequest(self, dispatcher: Dispatcher, request: RequestHead, receiver: Downstream) -> "HttpExchange":
@@ -642,7 +654,10 @@ class HttpExchange:
         self._response_deadline = NEVER
         self._buffered_body.clear()
         self._connecting = None
+        if not self._is_request_complete:
+            self.copy = None
         self._context.on_finished(self)
+        self.copy = None
 
 
 def _close_or_reset(side: ExchangeSide, is_clean: bool) -> None:

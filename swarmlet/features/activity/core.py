@@ -127,8 +127,18 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
                 text = f"{text.rstrip('.')}. {_summarize_update(deployment)}"
             # Alert receivers are notified of `DEPLOY` entries. A withdrawn deployment has no result that they need.
             is_withdrawn = status in (DeploymentStatus.SUPERSEDED, DeploymentStatus.CANCELLED)
-            kind = ActivityKind.ROLLOUT if is_withdrawn else ActivityKind.DEPLOY
+            # An update has not succeeded before it has settled.
+            is_premature = status is DeploymentStatus.HEALTHY and bool(deployment.updates and deployment.probation)
+            kind = ActivityKind.ROLLOUT if is_withdrawn or is_premature else ActivityKind.DEPLOY
             yield create_activity(f"{dedup_key} {status}", deployment.ended_at, stack, text, kind, status.is_failure)
+
+        probation = deployment.probation
+        if deployment.updates and probation is not None and probation.settled_at:
+            evidence = f"{probation.request_count:,} requests" if probation.request_count else "no request"
+            text = f"{name} by {author} has settled, after a day with {evidence} at the ingress."
+            text += f" {_summarize_update(deployment)}"
+            event = f"{dedup_key} settled"
+            yield create_activity(event, probation.settled_at, stack, text, ActivityKind.DEPLOY, is_failure=False)
 
 
 def _name_deployment(deployment: Deployment) -> str:

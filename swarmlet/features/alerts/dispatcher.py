@@ -26,7 +26,7 @@ from swarmlet.outbound.rules import OutboundRules
 CHANGES_PER_PASS_MAX = 8
 CONCURRENT_SENDS_MAX = 4
 """The limit is per receiver, so a slow receiver does not delay the others."""
-RULE_PREFIXES_WITHOUT_SERVICE = ("volume-", "backup-", "image-", "deployment-", "repository-")
+RULE_PREFIXES_WITHOUT_SERVICE = ("volume-", "backup-", "image-", "deployment-", "repository-", "updates-")
 VERDICT_TIMEOUT_S = 2.0
 # Without a leader, each write times out after five seconds, so these attempts to record a delivery last over an hour.
 RECORD_ATTEMPTS_MAX = 1000

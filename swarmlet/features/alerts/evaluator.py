@@ -12,7 +12,12 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_quorum_lost, evaluate_cluster_rules
 from swarmlet.features.alerts.core.deliveries import delivery_problems
-from swarmlet.features.alerts.core.deployment_rules import evaluate_deployment_rules
+from swarmlet.features.alerts.core.deployment_rules import (
+    evaluate_deployment_rules,
+    evaluate_regressions,
+    evaluate_request_errors,
+    evaluate_update_reminders,
+)
 from swarmlet.features.alerts.core.image_rules import check_image_copies
 from swarmlet.features.alerts.core.incidents import AlertCondition
 from swarmlet.features.alerts.core.pool_rules import evaluate_pool_rules
@@ -35,6 +40,9 @@ RULES = (
     evaluate_cluster_rules,
     evaluate_service_rules,
     evaluate_deployment_rules,
+    evaluate_regressions,
+    evaluate_request_errors,
+    evaluate_update_reminders,
     evaluate_volume_rules,
     evaluate_pool_rules,
     check_image_copies,

@@ -199,7 +199,9 @@ def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -
     if reserved_purpose is ClonePurpose.BACKUP_TEST or is_rehearsal_of_other_stack:
         raise refuse(name, "that name is reserved: choose another", RefusalKind.INVALID)
     # Only the services for which the rehearsed files declare it get the outbound network.
-    if is_rehearsal and (set(request.allowances) - {CloneAllowance.OUTBOUND} or request.has_routes):
+    # A trial runs the schedules, and has no network at all.
+    are_allowed = set(request.allowances) in (set(), {CloneAllowance.OUTBOUND}, {CloneAllowance.SCHEDULES})
+    if is_rehearsal and (not are_allowed or request.has_routes):
         raise refuse(name, "a rehearsal is always isolated, and has no routes", RefusalKind.INVALID)
     rehearsals = [other for other in state.stacks if state.purpose_of(other) is ClonePurpose.REHEARSAL]
     rehearsal_count = sum(find_governing_stack(other) == governing_stack for other in rehearsals)

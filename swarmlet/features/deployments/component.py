@@ -1,4 +1,4 @@
-"""The leader's duty that drives deployments, every voter's copies of their logs, and every node's witness."""
+"""The leader's duties for deployments, every voter's copies of their logs, and every node's witness and reporter."""
 
 from typing_extensions import override
 
@@ -9,20 +9,27 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty
 from swarmlet.features.deployments.driver import Driver
 from swarmlet.features.deployments.logs import DeploymentLogs
+from swarmlet.features.deployments.probation.duty import ProbationDuty
+from swarmlet.features.deployments.probation.reporting import OutcomeReporter
 from swarmlet.features.deployments.witnesses import Witness
 from swarmlet.model.deployments import SAVED_DATA
+from swarmlet.model.probation import PROBATION_LEVEL
 from swarmlet.model.stack_memory import STACK_MEMORIES
 from swarmlet.model.state import ClusterState
+from swarmlet.network.routing.reports import DataPlaneReports
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
 from swarmlet.node.traffic import TrafficWatches
 
 PAUSE_S = 0.05
 INTERVAL_S = 60.0
+PROBATION_PAUSE_S = 1.0
+PROBATION_INTERVAL_S = 10.0
+"""Crash loops are gossiped, and commit nothing."""
 
 
 class DeploymentsComponent(AgentComponent):
-    """Runs a `Driver` while this node leads."""
+    """Runs a `Driver` and a `ProbationDuty` while this node leads."""
 
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
@@ -32,10 +39,11 @@ class DeploymentsComponent(AgentComponent):
         self._witness = Witness(
             cluster.consensus, cluster.network, agent.get(TrafficWatches), agent.get(LocalTaskTable), agent.get(Runtime)
         )
+        self._reporter = OutcomeReporter(agent, cluster.network, agent.get(DataPlaneReports))
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._logs.collect_garbage, self._witness.end_unneeded_watches]
+        return [self._logs.collect_garbage, self._witness.end_unneeded_watches, self._reporter.run]
 
     @override
     def duties(self) -> list[LeaderDuty]:
@@ -47,7 +55,16 @@ class DeploymentsComponent(AgentComponent):
             pause_s=PAUSE_S,
             interval_s=INTERVAL_S,
         )
-        return [duty]
+        probation = LeaderDuty(
+            name="probation",
+            purpose="judge the deployments on probation",
+            begin=lambda term: ProbationDuty(self._agent, self._reporter, term).step,
+            has_work=lambda state: state.stacks and state.active_feature_level >= PROBATION_LEVEL,
+            signals=[self._reporter.received],
+            pause_s=PROBATION_PAUSE_S,
+            interval_s=PROBATION_INTERVAL_S,
+        )
+        return [duty, probation]
 
 
 def _has_work(state: ClusterState) -> bool:

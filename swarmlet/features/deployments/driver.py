@@ -22,8 +22,9 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Background, DeploymentMoved
 from swarmlet.features.deployments.core.log import LineKind, LogEvent
 from swarmlet.features.deployments.core.narration import Narrator
-from swarmlet.features.deployments.core.progress import advance_deployments
+from swarmlet.features.deployments.core.progress import advance_deployments, may_run_trial
 from swarmlet.features.deployments.endpoints import BUILD_SILENCE_S_MAX
+from swarmlet.features.deployments.late_trial import try_on_probation
 from swarmlet.features.deployments.logs import DeploymentLogs, name_log
 from swarmlet.features.deployments.rehearsal import rehearse
 from swarmlet.features.deployments.task_output import list_failed_tasks, read_last_lines
@@ -44,6 +45,7 @@ OBSERVATION_INTERVAL_S = 0.1
 IDLE_OBSERVATION_INTERVAL_S = 2.0
 """For a deployment that has failed or is not started, and that can still become healthy."""
 RETRY_PAUSE_S = 1.0
+TRIAL_RETRY_PAUSE_S = 300.0
 SILENT_CLIENT = "its client has disconnected before it had sent the files"
 
 log = structlog.get_logger()
@@ -105,6 +107,8 @@ class Driver:
                         transactions.append(failure)
                 elif deployment.status.is_waiting:  # queued, rehearsing or held for approval
                     self._start_background_work(deployment, watch)
+                elif deployment.status is DeploymentStatus.HEALTHY:
+                    self._start_late_trial(deployment, watch)
                 else:
                     # This is the stack's current deployment, and its services have been allowed to start.
                     # A round that changes its status may be its last, so that one is observed even if it is early.
@@ -139,12 +143,14 @@ class Driver:
             self._inquiring_stacks.discard(stored.value.stack)
 
     def _list_open_deployments(self, snapshot: ClusterSnapshot) -> Iterator[Versioned[Deployment]]:
-        """Yield the deployments that are waiting, and each current one whose services may still become healthy."""
+        """Yield the deployments that are waiting, and each current one that may become healthy or needs a trial."""
         final_statuses = (DeploymentStatus.HEALTHY, DeploymentStatus.ROLLING_BACK)
         for stack, history in snapshot.state.deployments.items():
             yield from (stored for stored in history.values() if stored.value.status.is_waiting)
             current = snapshot.state.current_deployment(stack)
-            if current and current.value.has_started and current.value.status not in final_statuses:
+            if current is None or not current.value.has_started:
+                continue
+            if current.value.status not in final_statuses or may_run_trial(snapshot.state, current.value):
                 yield current
 
     def _observe(self, snapshot: ClusterSnapshot, deployment: Deployment, watch: _Watch) -> None:
@@ -196,6 +202,34 @@ class Driver:
             return
         watch.has_background_work = True
         self._term.spawn(self._work_on(Background(self._agent, self._term, self._logs, deployment), watch))
+
+    def _start_late_trial(self, deployment: Deployment, watch: _Watch) -> None:
+        if not watch.has_background_work:
+            watch.has_background_work = True
+            self._term.spawn(self._run_late_trial(Background(self._agent, self._term, self._logs, deployment), watch))
+
+    async def _run_late_trial(self, background: Background, watch: _Watch) -> None:
+        """Run the trial of a deployment on probation while it is needed. No error in it may fail that deployment."""
+        stack = background.deployment.stack
+
+        def is_unneeded() -> bool:
+            current = self._term.state.current_deployment(stack)
+            is_current = current is not None and name_log(current.value) == name_log(background.deployment)
+            return current is None or not is_current or not may_run_trial(self._term.state, current.value)
+
+        async def stop_when_unneeded() -> None:
+            await wait_until(is_unneeded, self._agent.consensus.replica.changed)
+            raise DeploymentMoved
+
+        try:
+            await run_with_background(try_on_probation(background, self._network), stop_when_unneeded())
+        except DeploymentMoved:
+            pass
+        except Exception as error:
+            log.warning("trial_interrupted", stack=stack, exc_info=not isinstance(error, TRANSIENT_ERRORS))
+            await asyncio.sleep(TRIAL_RETRY_PAUSE_S)
+        finally:
+            watch.has_background_work = False
 
     async def _work_on(self, background: Background, watch: _Watch) -> None:
         """Carry out a deployment's stage. After an interruption, the next round starts it again."""

@@ -17,6 +17,7 @@ from swarmlet.features.deployments.core.log import LINE_CHARACTERS_MAX, LogLine
 from swarmlet.model.access import Permission
 from swarmlet.model.deployments import DeploymentStatus, Origin, RestorePointKind, StatusChange
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
+from swarmlet.model.probation import Probation, ProbationStatus
 from swarmlet.model.rehearsals import RehearsalReport
 from swarmlet.model.warnings import WarningText
 
@@ -60,6 +61,10 @@ class DeploymentView(ApiModel):
     is_only_rehearsal: bool = False
     rehearsal: RehearsalReport | None = None
     """Null until its rehearsal has ended, and without the permission `inspect`."""
+    probation: Probation | None = None
+    """Null until it is healthy, and for a clone."""
+    probation_status: ProbationStatus | None = None
+    """Null if it has no probation, or if a later deployment has ended that early."""
     changed: list[str] = Field(default_factory=list)
     """The services that got new tasks."""
     images: dict[str, str] = Field(default_factory=dict)

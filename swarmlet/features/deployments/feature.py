@@ -44,5 +44,6 @@ DEPLOYMENTS = Feature(
         "plan.inputs",
         "plan.only_images",
         "plan.planning",
+        "probation.requests",
     ),
 )

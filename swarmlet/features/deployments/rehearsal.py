@@ -4,6 +4,7 @@
 2. The new release is deployed while locks and readiness are watched, and is then measured in the same way.
 3. The current release runs again on the new data, unless the schema already shows that it cannot.
 4. If rows or files have changed, a second clone shows whether the current release does the same in that time.
+5. An automatic update that has passed goes on to its `trial`.
 
 A new leader starts again with a new clone. `core.progress` removes the clone when the rehearsal has ended.
 """
@@ -12,6 +13,7 @@ import asyncio
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
+from math import inf
 from typing import NamedTuple, NoReturn
 
 from msgspec.structs import replace
@@ -28,6 +30,8 @@ from swarmlet.features.deployments.plan.core import Plan
 from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.rehearsal_clone import RehearsalClone
 from swarmlet.features.deployments.stages.awaited_data import await_rehearsal_data
+from swarmlet.features.deployments.temporary_clone import REPORT_DELAY_S
+from swarmlet.features.deployments.trial import Trial
 from swarmlet.features.deployments.undo.rollback_requests import changes_services, list_kept_services
 from swarmlet.features.rehearsals.activity import ActivityMeter
 from swarmlet.features.rehearsals.core import comparison, verdicts
@@ -35,6 +39,7 @@ from swarmlet.features.rehearsals.core.comparison import Measurement, format_nam
 from swarmlet.features.rehearsals.core.differences import format_count
 from swarmlet.features.rehearsals.core.profiles import TableLock
 from swarmlet.features.rehearsals.core.responses import RequestSet, Responses, compare_responses
+from swarmlet.features.rehearsals.core.shape import classify_data_change
 from swarmlet.features.rehearsals.core.verdicts import Evidence, RollbackResult
 from swarmlet.features.rehearsals.outbound import count_blocked_attempts
 from swarmlet.features.rehearsals.profiler import LockWatch, Profiler
@@ -42,15 +47,18 @@ from swarmlet.features.rehearsals.replay import collect_requests, replay
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment, DeploymentStatus, RiskKind
 from swarmlet.model.git import PREVIEW_HOST_VARIABLE
-from swarmlet.model.ids import service_id
+from swarmlet.model.ids import StackName, service_id
+from swarmlet.model.objects import Stack
+from swarmlet.model.probation import PROBATION_LEVEL
 from swarmlet.model.quantities import format_duration
-from swarmlet.model.rehearsals import FindingKind, RehearsalOutcome, RehearsalReport, RollbackVerdict
+from swarmlet.model.rehearsals import DataChange, FindingKind, RehearsalOutcome, RehearsalReport, RollbackVerdict
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end
+from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.memory.changes import ReleaseChanges
 from swarmlet.workloads.memory.recall import list_changes
@@ -58,8 +66,8 @@ from swarmlet.workloads.memory.record import build_memory_write, get_memory
 from swarmlet.workloads.memory.verdicts import remember_rehearsal
 
 TIMEOUT_S = 6 * 3600.0
-REPORT_DELAY_S = 3.0
-"""How long a node may take to report the limit that has caused a failure."""
+TRIAL_S_MIN = 3600.0
+"""An update whose delay has already passed still gets this much of a trial, unless the delay itself is shorter."""
 CONTROL_S_MAX = 300.0
 CONTROL_PAUSE_S = 5.0
 WARM_UP_S_MAX = 30.0
@@ -98,6 +106,7 @@ async def rehearse(background: Background, network: PeerNetwork) -> None:
     rehearsal = _Rehearsal(background, network, planner, key)
     try:
         await run_with_background(rehearsal.run(), _expire())
+        await rehearsal.run_trial()
     except TRANSIENT_ERRORS:
         raise
     except Obstacle as obstacle:
@@ -152,6 +161,10 @@ class _Rehearsal:
         self._background = background
         self._agent = background.agent
         self._network = network
+        self._planner = planner
+        self._key = key
+        self._trial_gaps: list[str] = []
+        """The entries of `not_checked` that a complete trial covers. The last one needs live requests."""
         self._new_clone = partial(RehearsalClone, background, planner, key)
         self._clone = self._new_clone()
         self.changes: ReleaseChanges | None = None
@@ -174,16 +187,59 @@ class _Rehearsal:
         parent = self._clone.record.parent
         release = self._state.stacks.get(parent)
         measured = await run_with_background(self._examine_releases(), self._clone.supervise())
-        if measured is None or not self.evidence.data.may_have_noise:
+        if measured is None:
+            return
+        if self.evidence.data.may_have_noise:
+            await self._consult_control(parent, release, *measured)
+        await self._classify_data_change(*measured)
+
+    async def run_trial(self) -> None:
+        """Give an automatic update that has passed its trial, for the rest of its delay."""
+        deployment = self._background.deployment
+        has_passed = verdicts.build_report(self.evidence).outcome is RehearsalOutcome.PASSED
+        if not deployment.ripe_at or not has_passed or deployment.unapproved_risks:
+            return
+        if any(overrides.has_outbound for overrides in self._clone.overrides.values()):
+            self.evidence.not_checked.append("a trial with live requests, since its clone could reach the outside")
             return
 
+        shortest_s = min(self._agent.config.current.updates.delay, TRIAL_S_MIN)
+        ends_at = max(deployment.ripe_at, self._agent.clocks.now() + shortest_s)
+        principal = self._planner.inputs.principal
+        trial = Trial(self._background, self._network, self._key, principal, self._clone.overrides)
+        result = await trial.run(lambda clone: clone.deploy_planned_release(self._planner), ends_at)
+        if result.is_complete:
+            covered = self._trial_gaps if result.request_count else self._trial_gaps[:-1]
+            self.evidence.not_checked = [text for text in self.evidence.not_checked if text not in covered]
+        self.evidence.findings += result.findings
+        self.evidence.checked += result.checked
+        self.evidence.not_checked += result.not_checked
+
+    async def _classify_data_change(self, baseline: _Baseline, after: Measurement) -> None:
+        """Record how the release changes the data, unless it may change some that the clone lacks."""
+        evidence = self.evidence
+        has_outbound = any(overrides.has_outbound for overrides in self._clone.overrides.values())
+        if has_outbound or evidence.obstacles or list_uncovered_data(self._state, self._background.deployment.stack):
+            return
+        if evidence.rollback.verdict is RollbackVerdict.UNSAFE:
+            evidence.data_change = DataChange.REWRITTEN
+        else:
+            measurements = (baseline.first, baseline.second, after)
+            evidence.data_change = await asyncio.to_thread(classify_data_change, *measurements, evidence.data)
+        has_probation = self._state.active_feature_level >= PROBATION_LEVEL
+        evidence.can_be_restored = self._is_update and has_probation and bool(after.volumes)
+
+    async def _consult_control(
+        self, parent: StackName, release: Versioned[Stack] | None, baseline: _Baseline, after: Measurement
+    ) -> None:
+        """Withdraw the findings that the current release causes too. `release` is the stack as it was cloned."""
         await self._log("checking on another clone whether the current release makes these changes too")
         self._clone = self._new_clone()
         try:
             await self._clone.create(is_attempt=False)
             if self._state.stacks.get(parent) != release:
                 raise Obstacle(f"{parent} was deployed meanwhile, so it no longer shows what that release does.")
-            await run_with_background(self._watch_control(*measured), self._clone.supervise())
+            await run_with_background(self._watch_control(baseline, after), self._clone.supervise())
         except TRANSIENT_ERRORS:
             raise
         except SwarmletError as error:
@@ -341,7 +397,8 @@ class _Rehearsal:
         """Return the current release's activity at rest. That of its start would make a migration look idle."""
         ends_at = time.monotonic() + WARM_UP_S_MAX
         lowest = await self._measure_activity(watch)
-        while lowest.cores >= BUSY_CORES and time.monotonic() < ends_at:
+        # Without any measurement, a release would never seem busier than usual.
+        while lowest.cores == inf or (lowest.cores >= BUSY_CORES and time.monotonic() < ends_at):
             lowest = min(lowest, await self._measure_activity(watch))
         if lowest.cores >= BUSY_CORES:
             self.evidence.not_checked.append("whether migrations had ended (the current release is always busy too)")
@@ -404,13 +461,14 @@ class _Rehearsal:
 
         if any(overrides.has_outbound for overrides in self._clone.overrides.values()):
             not_checked.append("data outside the stack, such as a managed database")
-        if names := [name for name, spec in self._new_specs.items() if spec.job and spec.job.schedule]:
-            not_checked.append(f"scheduled jobs: {format_names(names)}")
-        if baseline.first.has_data:
-            not_checked.append("migrations that begin later, such as background jobs")
         not_checked += self._clone.record.warnings
+        if names := [name for name, spec in self._new_specs.items() if spec.job and spec.job.schedule]:
+            self._trial_gaps.append(f"scheduled jobs: {format_names(names)}")
+        if baseline.first.has_data:
+            self._trial_gaps.append("migrations that begin later, such as background jobs")
         exception = ", except in the check" if self._check else ""
-        not_checked.append(f"writes, and what logged-in users see{exception}")
+        self._trial_gaps.append(f"writes, and what logged-in users see{exception}")
+        not_checked += self._trial_gaps
 
     async def _try_rollback(self, baseline: _Baseline, migrated: Measurement) -> RollbackResult:
         """Start the current release on the data that the new one has left, and judge it."""
@@ -451,23 +509,11 @@ class _Rehearsal:
         return verdicts.judge_unsafe_rollback(f"The old code fails on the new data. {failure}")
 
     async def _measure(self, earlier: Measurement | None = None) -> Measurement:
-        """Profile the clone's volumes. Raises `Obstacle` unless all were read, since a missing table looks dropped."""
-        labels = self._clone.label_volumes()
-        # The earlier profiles may be of another clone.
-        earlier_profiles = []
-        for name, label in labels.items():
-            if earlier is not None and label in earlier.volumes:
-                earlier_profiles.append(replace(earlier.volumes[label], volume=name))
-
         began_at = time.monotonic()
-        profiles = await self._profiler.profile(self._clone.name, earlier_profiles)
-        for profile in profiles:
-            if profile.errors:
-                await asyncio.sleep(REPORT_DELAY_S)  # a limit or a lost node is the better explanation
-                raise Obstacle(profile.errors[0].replace(profile.volume, labels[profile.volume]))
-        if profiles:
+        measurement = await self._clone.measure(earlier)
+        if measurement.volumes:
             await self._log(f"read the data in {time.monotonic() - began_at:.1f} s")
-        return Measurement(time.monotonic(), {labels[profile.volume]: profile for profile in profiles})
+        return measurement
 
     async def _replay(self, specs: Mapping[str, ServiceSpec], requests: RequestSet) -> Responses:
         return await replay(self._agent, self._network, self._clone.name, specs, requests)

@@ -7,6 +7,7 @@ from swarmlet.features.deployments.endpoints import DeploymentView
 from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.deployments import Deployment, DeploymentStatus, find_undone
+from swarmlet.model.quantities import format_time
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.warnings import load_warnings
@@ -25,13 +26,20 @@ def build_deployment_view(snapshot: ClusterSnapshot, deployment: Deployment, rea
     blocking = find_blocking_deployment(state, deployment.stack)
     if deployment.status is DeploymentStatus.QUEUED and blocking is not None:
         progress = f"waiting for deployment {blocking.number}, which is {blocking.status}"
+    elif deployment.rehearsal is not None and deployment.is_in_trial:
+        progress = f"on trial with copies of the live requests, until {format_time(deployment.rehearsal.trial_ends_at)}"
+    elif deployment.awaits_window(snapshot.now) and deployment.ripe_at > snapshot.now:
+        progress = f"waiting for the end of updates.delay, at {format_time(deployment.ripe_at)}"
     elif deployment.awaits_window(snapshot.now):
         progress = f"waiting for the maintenance window {deployment.window}"
 
     is_current = current is not None and current.value.number == deployment.number
     is_undone = deployment.number in find_undone(state.list_activated_deployments(deployment.stack))
+    probation = deployment.probation
+    is_judged = probation is not None and (not probation.is_open or (is_current and not deployment.status.is_failure))
     return DeploymentView.from_sources(
         deployment,
+        probation_status=probation.status if probation and is_judged else None,
         is_current=is_current,
         is_rollback_target=not is_current and not is_undone and state.has_proven_health(deployment),
         progress=progress,

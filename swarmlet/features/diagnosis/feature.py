@@ -22,6 +22,7 @@ DIAGNOSIS = Feature(
         "commands.crash_records",
         "commands.failed_rollouts",
         "crashes.service",
+        "decisive_line",
         "endpoints",
         "schema",
         "stack_verdict",

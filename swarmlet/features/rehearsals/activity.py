@@ -6,13 +6,14 @@ still wait for their turn, and are therefore sampled too, as for the load averag
 
 import asyncio
 import time
+from math import inf
 from statistics import fmean
 
 from msgspec import Struct
 
 from swarmlet._util.channel import run_all
 from swarmlet.cluster.raft.consensus import Consensus
-from swarmlet.cluster.transport import PeerNetwork, Rpc, TrustLevel
+from swarmlet.cluster.transport import PeerNetwork, PeerTimeout, Rpc, TrustLevel
 from swarmlet.model.ids import NO_NODE, NodeId, StackName, stack_of
 from swarmlet.node.runtime.interface import Runtime
 
@@ -39,11 +40,20 @@ class ActivityMeter:
         network.serve(CPU_USE, self._measure_local_tasks)
 
     async def measure_cores(self, stack: StackName) -> float:
-        """Return the number of cores that a stack uses or waits for on all nodes. Raises `CallFailed`."""
+        """Return the number of cores that a stack uses or waits for on all nodes. Raises `CallFailed`.
+
+        The result is infinite if a node is too busy to measure that in time.
+        """
         tasks = [stored.value for stored in self._consensus.replica.state.tasks.values()]
         nodes = {task.node for task in tasks if stack_of(task.service) == stack} - {NO_NODE}
-        cores: list[float] = await run_all(*(self._network.call(node, CPU_USE, ActivityQuery(stack)) for node in nodes))
+        cores: list[float] = await run_all(*(self._ask(node, stack) for node in nodes))
         return sum(cores)
+
+    async def _ask(self, node: NodeId, stack: StackName) -> float:
+        try:
+            return await self._network.call(node, CPU_USE, ActivityQuery(stack))
+        except PeerTimeout:
+            return inf
 
     async def _measure_local_tasks(self, _voter: NodeId, query: ActivityQuery) -> float:
         local_tasks = self._consensus.replica.state.tasks_on(self._consensus.node_id)

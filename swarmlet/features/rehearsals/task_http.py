@@ -21,7 +21,7 @@ from swarmlet.model.ids import NO_NODE, StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness
 from swarmlet.node.exec.authorized import AuthorizedSessionRequest
-from swarmlet.node.exec.frames import FrameType, SessionFailed, SessionFrame
+from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFailed, SessionFrame
 from swarmlet.node.exec.requests import ForwardRequest
 
 NODE_TIMEOUT_S = 15.0
@@ -47,6 +47,8 @@ class TaskResponse:
         self.headers: dict[str, list[str]] = {}
         self.body = bytearray()
         self.is_complete = False
+        self.started_at = 0.0
+        """The monotonic time at which the final response's head was complete."""
         self._parser = HttpResponseParser(self)
         self._unparsed = b""
 
@@ -88,6 +90,7 @@ class TaskResponse:
         """Record the status, unless the response is an interim one."""
         if not self.status and self._parser.get_status_code() >= 200:
             self.status = self._parser.get_status_code()
+            self.started_at = time.monotonic()
 
     def on_body(self, data: bytes) -> None:
         """Collect a part of the body."""
@@ -167,8 +170,9 @@ class _RequestChannel:
     """The client's end of a forwarded connection (`Channel`), which sends one request."""
 
     def __init__(self, request: bytes) -> None:
-        self._outgoing: asyncio.Queue[bytes] = asyncio.Queue(1)
-        self._outgoing.put_nowait(FrameType.INPUT.frame(request))
+        self._outgoing: asyncio.Queue[bytes] = asyncio.Queue(len(request) // PAYLOAD_BYTES_MAX + 1)
+        for start in range(0, len(request), PAYLOAD_BYTES_MAX):
+            self._outgoing.put_nowait(FrameType.INPUT.frame(request[start : start + PAYLOAD_BYTES_MAX]))
         self.response = TaskResponse()
         self.is_connected = False
         self._received_bytes = 0

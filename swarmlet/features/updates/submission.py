@@ -39,12 +39,19 @@ class Submission:
     """One update of a stack, by a user or, with a `window`, by the cluster. Its methods raise `SwarmletError`."""
 
     def __init__(
-        self, agent: AgentContext, principal: Principal, stack: StackName, candidates: Sequence[Candidate], window: str
+        self,
+        agent: AgentContext,
+        principal: Principal,
+        stack: StackName,
+        candidates: Sequence[Candidate],
+        window: str,
+        ripe_at: float = 0.0,
     ) -> None:
         self._agent = agent
         self._principal = principal
         self._stack = stack
         self._window = window
+        self._ripe_at = ripe_at
         self._state = agent.consensus.replica.state.copy()
         self._source = load_source(agent, self._state, stack)
         self._changes: list[Change] = []
@@ -61,6 +68,11 @@ class Submission:
         if plan.request.mounted_files.missing:
             raise refuse_update(self._stack, "the cluster no longer has its mounted files: deploy it first")
         require_only_images(plan.before.state, plan.request.after, deployment)
+
+    async def is_rehearsed_with_network(self) -> bool:
+        """Return whether the stack's files let a service reach the outside in a rehearsal."""
+        planner = await self._load_planner(edits=set(), changes=())
+        return any(overrides.has_outbound for overrides in planner.parsed_stack.rehearsal_overrides.values())
 
     async def commit(
         self, accepted_risks: Sequence[str], guard: Callable[[ClusterState], None], note: Callable[[Transaction], None]
@@ -105,6 +117,7 @@ class Submission:
             "rehearsal": Rehearsal(applies=True),
             "updates": updates,
             "window": self._window,
+            "ripe_at": self._ripe_at,
         }
         return create_deployment(state, self._stack, self._principal.name, now).model_copy(update=fields)
 

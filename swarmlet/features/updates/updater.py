@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Coroutine, Iterator
 from contextlib import suppress
+from math import inf
 from typing import Any
 
 import structlog
@@ -24,11 +25,12 @@ from swarmlet.features.updates.submission import Submission
 from swarmlet.model.access import AccessGrant, AccessRole, Permission, Principal
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName
+from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.maintenance_window import parse_window
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.scans import SCAN_PENDING
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction
+from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.model.updates import REPOSITORY_WATCHES, STACK_UPDATES
 from swarmlet.node.registries.errors import RateLimited
 from swarmlet.workloads.admission import AdmissionError
@@ -39,6 +41,8 @@ from swarmlet.workloads.encryption.variables import build_variables_change, decr
 AUTHOR = "auto-update"
 RETRY_S = 3600.0
 SCAN_WAIT_S = 900.0
+SURVEY_S = 30.0
+"""How often the stacks' candidates are read outside the window."""
 LASTING_FAILURE_COUNT = 5
 """After this many failed checks in a row, which take most of a day, a registry's failure is a problem."""
 
@@ -52,8 +56,17 @@ class Updater:
         self._agent = agent
         self._term = term
         self._running_jobs = set[str]()
+        self._surveyed_at = -inf
         self._limited_until: dict[str, float] = {}
         """By registry: the monotonic time until which it has asked not to be checked."""
+
+    @property
+    def _delay_s(self) -> float:
+        return self._agent.config.current.updates.delay
+
+    @property
+    def _trial_s(self) -> float:
+        return policy.find_trial_s(self._term.state, self._delay_s)
 
     async def step(self) -> StepResult:
         """Start the work that is due."""
@@ -68,12 +81,21 @@ class Updater:
         problems = list(self._list_problems(automatic_stacks))
         faults: dict[str, Exception] = {}
         is_open = parse_window(self._agent.config.current.updates.window).contains(now)
-        may_start = is_open and not policy.is_any_under_way(state)
+        is_idle = not policy.is_any_under_way(state)
+        # An update with a trial begins at any time, and only its rollout waits for the window.
+        is_survey_due = is_open or time.monotonic() >= self._surveyed_at + SURVEY_S
+        may_start = is_idle and (is_open or (is_survey_due and self._trial_s > 0))
+        if is_survey_due:
+            self._surveyed_at = time.monotonic()
         for stack in sorted(state.stacks):
             try:
                 transactions += self._store_versions(stack)
+                if is_idle and is_open and (ripe := policy.find_ripe_update(state, stack, now)):
+                    self._release_if_due(ripe)
                 if may_start and stack in automatic_stacks:
-                    transactions += self._consider(stack)
+                    transactions += list(policy.build_retries(state, stack, now)) or self._consider(stack)
+                if is_survey_due:
+                    transactions += self._note_lag(stack, is_automatic=stack in automatic_stacks)
                 if stack in automatic_stacks:
                     problems += self._list_stopped_problems(stack)
             except SwarmletError as error:  # it concerns only this stack
@@ -145,6 +167,8 @@ class Updater:
         has_deployed_since = state.stacks[stack].value.deployed_at > record.retry_at - RETRY_S
         if policy.find_reason_to_wait(state, stack) or (self._term.now() < record.retry_at and not has_deployed_since):
             return []
+        if policy.is_previous_unsettled(state, stack, self._delay_s, self._term.now()):
+            return []
         if candidate := self._choose(stack):
             self._spawn("start", self._start(stack, candidate))
         elif record.problem:
@@ -153,8 +177,29 @@ class Updater:
 
     def _choose(self, stack: StackName) -> Candidate | None:
         state = self._term.state
-        seen_before = self._term.now() - self._agent.config.current.updates.delay
+        seen_before = self._term.now() - self._delay_s + self._trial_s
         return policy.choose_automatic(state, stack, load_groups(self._agent, state, stack), seen_before)
+
+    def _note_lag(self, stack: StackName, *, is_automatic: bool) -> list[Transaction]:
+        state = self._term.state
+        groups = load_groups(self._agent, state, stack) if is_automatic else []
+        lag = policy.build_lag(state, stack, groups, self._delay_s, self._term.now())
+        return [lag] if lag.operations else []
+
+    def _release_if_due(self, ripe: Versioned[Deployment]) -> None:
+        if self._term.now() >= policy.get_stack_updates(self._term.state, ripe.value.stack).retry_at:
+            self._spawn("start", self._release(ripe))
+
+    async def _release(self, ripe: Versioned[Deployment]) -> None:
+        """Let an update that was rehearsed early go on, unless its release was withdrawn during the delay."""
+        stack = ripe.value.stack
+        images = filter(None, (ImageReference.parse(update.new) for update in ripe.value.updates))
+        for repository in sorted({image.repository for image in images}):
+            if error := await registries.check_repository(self._agent, repository, is_thorough=True):
+                await self._postpone(stack, str(refuse_update(stack, str(error)))[:REASON_CHARS_MAX])
+                return
+        window = self._agent.config.current.updates.window
+        await self._term.commit(policy.build_release(self._term.state, ripe, window, self._term.now()))
 
     async def _start(self, stack: StackName, candidate: Candidate) -> None:
         """Create the deployment of an update, or record why that has to wait."""
@@ -168,10 +213,11 @@ class Updater:
             problem = f"{stack} cannot be updated: see 'swarmlet update {stack} --apply'" if is_private else str(error)
             await self._postpone(stack, problem[:REASON_CHARS_MAX])
 
-    async def _postpone(self, stack: StackName, problem: str) -> None:
+    async def _postpone(self, stack: StackName, problem: str, retry_at: float = 0.0) -> None:
         state = self._term.state
         if stack in state.stacks:
-            await self._term.commit(policy.build_postponement(state, stack, problem, self._term.now() + RETRY_S))
+            retry_at = retry_at or self._term.now() + RETRY_S
+            await self._term.commit(policy.build_postponement(state, stack, problem, retry_at))
 
     async def _submit(self, stack: StackName, candidate: Candidate) -> None:
         # The image may have been withdrawn or replaced while it waited, or differ only for other platforms.
@@ -192,8 +238,18 @@ class Updater:
 
         grant = AccessGrant(role=AccessRole.DEPLOYER, stacks=(stack,), permissions=(Permission.EXEC,))
         principal = withhold_unsanitized_clones(self._agent, Principal(AUTHOR, (grant,)))
-        submission = Submission(self._agent, principal, stack, [candidate], self._agent.config.current.updates.window)
+        window = self._agent.config.current.updates.window
+        ripe_at = candidate.seen_at + self._delay_s if self._trial_s else 0.0
+        submission = Submission(self._agent, principal, stack, [candidate], window, ripe_at)
+        # The delay also guards against a malicious release, which must not get a network and the credentials early.
+        if ripe_at > self._term.now() and await submission.is_rehearsed_with_network():
+            await self._postpone(stack, problem="", retry_at=ripe_at)
+            return
         await submission.require_no_drift()
+        await self._commit(stack, candidate, submission)
+
+    async def _commit(self, stack: StackName, candidate: Candidate, submission: Submission) -> None:
+        """Create an update's deployment, or record its refusal as a failed one."""
 
         def guard(state: ClusterState) -> None:
             self._term.require_current()

@@ -137,6 +137,16 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "RepositoryPlace.machine": VersionedFeature(3, "a project's directory", instead=DowngradeAction.DEFAULT),
     "StackMemory.builds": VersionedFeature(3, "the sources of built images", instead=DowngradeAction.DEFAULT),
     "StackMemory.login_change": VersionedFeature(3, "a changed login", instead=DowngradeAction.DEFAULT),
+    "AlertRule.deployment-regressed": VersionedFeature(4, "probation"),
+    "AlertRule.ingress-errors": VersionedFeature(4, "probation"),
+    "AlertRule.updates-behind": VersionedFeature(4, "reminders of updates"),
+    "Deployment.probation": VersionedFeature(4, "probation", instead=DowngradeAction.DEFAULT),
+    "Deployment.ripe_at": VersionedFeature(4, "the trial of an update"),
+    "Rehearsal.trial_clones": VersionedFeature(4, "the trial of an update"),
+    "Rehearsal.trial_ends_at": VersionedFeature(4, "the trial of an update"),
+    "RehearsalReport.data_change": VersionedFeature(4, "probation", instead=DowngradeAction.DEFAULT),
+    "RehearsalReport.recommendation": VersionedFeature(4, "recommendations", instead=DowngradeAction.DEFAULT),
+    "StackUpdates.behind_since": VersionedFeature(4, "reminders of updates", instead=DowngradeAction.DEFAULT),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 

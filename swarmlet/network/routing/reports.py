@@ -2,11 +2,13 @@
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 from swarmlet._util.waiting import AwaitableCounter, ChangeSignal
 from swarmlet.dataplane.ingress.canary_counter import CountsByTask
+from swarmlet.dataplane.ingress.outcome_counter import ShapeOutcomes
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
 from swarmlet.dataplane.protocol.messages import (
     RULES_RESTORED_EVENT,
@@ -21,6 +23,7 @@ from swarmlet.model.ids import ServiceId
 from swarmlet.network.routing.recent_requests import RecentRequests
 
 PORTS_REQUEST_TIMEOUT_S = 2.0
+OUTCOMES_MAX = 5_000
 RawPortStats = tuple[tuple[Any, ...], ...]
 """The ports, endpoints and counters in a `ControlKind.PORT_STATS` message, not yet decoded."""
 
@@ -53,6 +56,9 @@ class DataPlaneReports:
         self.ingress_metrics_at: float | None = None
         """The monotonic time at which `ingress_metrics` were last current. None while disconnected."""
         self.recent_requests = RecentRequests()
+        self.outcomes: deque[ShapeOutcomes] = deque(maxlen=OUTCOMES_MAX)
+        """The outcomes of requests that have not been passed on to the leader."""
+        self.outcomes_arrived = ChangeSignal()
         self.rules_installed = asyncio.Event()
         """Set once the kernel has the firewall rules for this node's containers."""
         self.passed_barrier = AwaitableCounter()
@@ -97,6 +103,9 @@ class DataPlaneReports:
             case ControlKind.INGRESS_METRICS:
                 self.ingress_metrics = tuple(RouteMetrics(*route) for route in fields[0])
                 self.recent_requests.record(self.ingress_metrics, time.monotonic())
+            case ControlKind.REQUEST_OUTCOMES:
+                self.outcomes.extend(ShapeOutcomes(*row) for row in fields[0])
+                self.outcomes_arrived.notify()
             case ControlKind.SERVICE_USED:
                 self._on_use(*fields)
             case ControlKind.CANARY_COUNTS:

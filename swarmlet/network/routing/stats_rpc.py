@@ -1,4 +1,4 @@
-"""The RPCs that fetch a node's proxy statistics, its sample of requests, and the attempts that it has blocked."""
+"""The RPCs that fetch a node's proxy statistics, its samples of requests, and the attempts that it has blocked."""
 
 import asyncio
 from pathlib import Path
@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import Struct
 
 from swarmlet.cluster.transport import EMPTY, PeerNetwork, Rpc, TrustLevel
+from swarmlet.dataplane.ingress.mirror import COLLECTION_BYTES_MAX, MirroredRequest
 from swarmlet.dataplane.protocol.messages import ControlKind
 from swarmlet.dataplane.protocol.port_stats import PortStats, decode_port_stats
 from swarmlet.model.ids import NodeId
@@ -18,7 +19,7 @@ RESOLV_CONF = Path("/etc/resolv.conf")
 
 
 class SampleQuery(Struct, frozen=True):
-    """A request for the URLs that a node's ingress has sampled for a stack."""
+    """A request for the URLs or the requests that a node's ingress has sampled for a stack."""
 
     stack: str
     stack_created: int
@@ -42,6 +43,14 @@ class BlockedAttempts(Struct, frozen=True):
 SAMPLED_URLS = Rpc(
     "node.sampled_urls", SampleQuery, list[str], TrustLevel.VOTER, QUERY_TIMEOUT_S, response_bytes_max=128 << 10
 )
+MIRRORED_REQUESTS = Rpc(
+    "node.mirrored_requests",
+    SampleQuery,
+    list[MirroredRequest],
+    TrustLevel.VOTER,
+    QUERY_TIMEOUT_S,
+    response_bytes_max=2 * COLLECTION_BYTES_MAX,
+)
 BLOCKED_ATTEMPTS = Rpc(
     "node.blocked_attempts",
     BlockedQuery,
@@ -61,6 +70,7 @@ class ProxyStatsRpc:
         self._network = network
         network.serve(PORT_STATS, self._handle_query)
         network.serve(SAMPLED_URLS, self._list_sampled_urls)
+        network.serve(MIRRORED_REQUESTS, self._collect_mirrored)
         network.serve(BLOCKED_ATTEMPTS, self._count_blocked_attempts)
 
     async def fetch_ports(self, node: NodeId) -> list[PortStats]:
@@ -72,6 +82,10 @@ class ProxyStatsRpc:
 
     async def _list_sampled_urls(self, _sender: NodeId, query: SampleQuery) -> list[str]:
         return list(await self._ask(ControlKind.SAMPLE_REQUEST, query.stack, query.stack_created) or ())
+
+    async def _collect_mirrored(self, _sender: NodeId, query: SampleQuery) -> list[MirroredRequest]:
+        rows = await self._ask(ControlKind.MIRROR_REQUEST, query.stack, query.stack_created) or ()
+        return [MirroredRequest(*row) for row in rows]
 
     async def _count_blocked_attempts(self, _sender: NodeId, query: BlockedQuery) -> BlockedAttempts:
         counts = await self._ask(ControlKind.BLOCKED_ATTEMPTS_REQUEST, query.stack) or {}

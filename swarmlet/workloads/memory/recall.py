@@ -96,6 +96,14 @@ def build_restore_memory(state: ClusterState, vault: Vault, restore: Deployment)
     return build_memory_write(state, verdicts.remember_restore(state, vault, get_memory(state, restore.stack), restore))
 
 
+def build_regression_memory(state: ClusterState, vault: Vault, deployment: Deployment) -> Transaction:
+    """Return the transaction that remembers a regressed update. The author of another deployment knows of its fate."""
+    if not deployment.updates:
+        return Transaction((), ())
+    memory = get_memory(state, deployment.stack)
+    return build_memory_write(state, verdicts.remember_regression(state, vault, memory, deployment))
+
+
 def require_accepted(stack: StackName, risks: Iterable[Risk], accepted_ids: Collection[str]) -> None:
     """Raise `AdmissionError` for the risks that a request has not accepted, if that request cannot be held."""
     refusals = []

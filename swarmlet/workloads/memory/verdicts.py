@@ -103,8 +103,21 @@ def remember_restore(state: ClusterState, vault: Vault, memory: StackMemory, res
     return memory.model_copy(update={"undone": (*earlier, *added.values())})
 
 
+def remember_regression(state: ClusterState, vault: Vault, memory: StackMemory, update: Deployment) -> StackMemory:
+    """Return a memory with an update that has regressed in production, so that it does not return once it is undone."""
+    target = state.last_healthy_deployment(update)
+    if target is None:
+        return memory
+    old = describe_services(state, vault, update.stack, target.services)
+    changes = compare_services(old, describe_services(state, vault, update.stack, update.services), "").telling
+    if not changes or any(release.changes == changes for release in memory.undone):
+        return memory
+    release = UndoneRelease(deployment=update.number, restore=0, author="", changes=changes)
+    return memory.model_copy(update={"undone": (*memory.undone, release)})
+
+
 def recall_undone(memory: StackMemory, changes: ReleaseChanges, stored: Mapping[str, Sequence[str]]) -> Iterator[Risk]:
-    """Yield a risk if a release repeats one that a restore has undone.
+    """Yield a risk if a release repeats one that a restore has undone, or an update that has regressed.
 
     `stored` has the stored variables that give each service another value. A restore leaves those as they are.
     """
@@ -123,6 +136,11 @@ def recall_undone(memory: StackMemory, changes: ReleaseChanges, stored: Mapping[
                 f"{release.author} has undone with a restore (deployment {release.restore}). It may damage the data "
                 f"again. {remedy}"
             )
+            if not release.restore:
+                text = (
+                    f"This brings back the {format_name_list(names)} of deployment {release.deployment}, which has "
+                    "regressed in production. Wait for a later version, unless the cause has been removed"
+                )
             yield Risk(kind=RiskKind.REPEATS_UNDONE, subject=memory.stack, text=text)
             return
 

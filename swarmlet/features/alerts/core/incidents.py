@@ -86,6 +86,8 @@ class AlertCondition(Struct, frozen=True):
     """The alerts for possible root causes, which can suppress (inhibit) this condition. They must form no cycle."""
     duplicate_of: tuple[AlertKey, ...] = ()
     """The alerts for the same fault. They inhibit this condition if they have fired first, and never delay it."""
+    verdict: str = ""
+    """The cause, if the rule knows it. Otherwise a service is diagnosed."""
     progress: Hashable = None
     """The state of the work that the subject is waiting for. The hold time starts again whenever it changes."""
 
@@ -419,6 +421,7 @@ def _new_incident(
         stack=condition.stack,
         severity=key.severity,
         summary=truncate_alert_text(condition.summary),
+        verdict=truncate_alert_text(condition.verdict),
         command=condition.command,
         opened_at=unix_now,
         flaps=0 if is_inhibited else flaps,

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from swarmlet.api.schema.stacks import DeployReply
 from swarmlet.model.quantities import format_duration
-from swarmlet.model.rehearsals import FindingKind, RehearsalReport
+from swarmlet.model.rehearsals import FindingKind, RehearsalOutcome, RehearsalReport
 
 SUBJECT_WIDTH_MAX = 40
 NOTES_SHOWN_MAX = 5
@@ -25,6 +25,8 @@ def summarize_changes(reply: DeployReply, undelivered: Sequence[str] = ()) -> st
 def format_rehearsal(stack: str, report: RehearsalReport, *, is_brief: bool) -> Iterator[str]:
     """Yield the lines of a rehearsal's report. A brief one has every risk, but only the first harmless changes."""
     yield f"Rehearsal of {stack}: {report.outcome.upper()}. {report.summary}"
+    if report.recommendation:
+        yield report.recommendation
     yield from (f"  {line}" for line in report.diagnosis)
 
     risks = [finding for finding in report.findings if finding.kind is not FindingKind.NOTE]
@@ -32,7 +34,8 @@ def format_rehearsal(stack: str, report: RehearsalReport, *, is_brief: bool) -> 
     shown = risks + (notes[:NOTES_SHOWN_MAX] if is_brief else notes)
     width = min(SUBJECT_WIDTH_MAX, max((len(finding.subject) for finding in shown), default=0))
     for finding in shown:
-        mark = " " if finding.kind is FindingKind.NOTE else "!"
+        is_harmless = finding.kind is FindingKind.NOTE or report.outcome is RehearsalOutcome.PASSED
+        mark = " " if is_harmless else "!"
         yield f"  {mark} {finding.subject:{width}}  {finding.change}"
     if len(shown) < len(report.findings):
         yield "    … and more harmless changes, which 'swarmlet history' shows with the deployment's number"

@@ -39,6 +39,7 @@ from swarmlet.features.deployments.endpoints import (
 )
 from swarmlet.features.projects.commands.default_stack import DefaultStackArgument
 from swarmlet.model.deployments import DeploymentStatus, Origin
+from swarmlet.model.probation import ProbationStatus
 from swarmlet.model.quantities import format_duration
 
 app = typer.Typer()
@@ -96,6 +97,7 @@ def history(
         "| *number origin changed snapshot=snapshots images",
         empty=f"{stack} has no deployment yet",
         deployment=lambda view: f"{view.number}{' *' if view.is_current else ''}",
+        status=_name_status,
         age=lambda view: format_age(view.created_at),
         duration=_format_duration,
         author=_name_author,
@@ -172,7 +174,7 @@ def _format_log(view: DeploymentView, lines: Sequence[LogLine], previous_number:
 
 def _format_summary(view: DeploymentView) -> Iterator[str]:
     current = ", current" if view.is_current else ""
-    yield f"deployment {view.number} of {view.stack}: {view.status} ({_format_duration(view)}{current})"
+    yield f"deployment {view.number} of {view.stack}: {_name_status(view)} ({_format_duration(view)}{current})"
     yield f"  requested by {view.author or 'the cluster'} at {format_time(view.created_at, 'second')}"
     if view.commit:
         by = f" by {view.commit_author}" if view.commit_author else ""
@@ -188,13 +190,31 @@ def _format_summary(view: DeploymentView) -> Iterator[str]:
 
 
 def _list_remarks(view: DeploymentView) -> list[str]:
-    remarks = [describe_rollback(view), view.progress, view.reason, *view.notes]
+    remarks = [describe_rollback(view), view.progress, view.reason, *view.notes, _describe_probation(view)]
     if view.status is DeploymentStatus.HELD:
         risk_ids = ", ".join(risk.id for risk in view.risks if not risk.approved_by)
         remarks.append(f"{risk_ids}: see 'swarmlet approve {view.stack} {view.number}'")
     elif view.is_only_rehearsal and view.risks:
         remarks.append(f"found {', '.join(risk.id for risk in view.risks)}")
     return [remark for remark in remarks if remark]
+
+
+def _describe_probation(view: DeploymentView) -> str:
+    probation = view.probation
+    if probation is None or view.status is not DeploymentStatus.HEALTHY:
+        return ""
+    if probation.regression is not None:
+        parts = (probation.regression.summary, probation.regression.log_line, probation.regression.advice)
+        return " ".join(filter(None, parts))
+    if view.probation_status is ProbationStatus.OPEN:
+        return f"on probation until {format_time(probation.ends_at, 'minute')}"
+    return view.probation_status or ""
+
+
+def _name_status(view: DeploymentView) -> str:
+    """Return the word for a deployment's status. Tasks that pass their checks do not make a harmful release healthy."""
+    has_regressed = view.status is DeploymentStatus.HEALTHY and view.probation_status is ProbationStatus.REGRESSED
+    return ProbationStatus.REGRESSED if has_regressed else view.status
 
 
 def _name_author(view: DeploymentView) -> str:

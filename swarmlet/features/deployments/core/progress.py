@@ -1,11 +1,14 @@
 """The one entry point of the leader's decisions about activated deployments: choose each stack's next step.
 
-The steps are in `stages` (snapshot, conversion, restore), `controllers.stacks.outcomes` and `undo.automatic`.
+The steps are in `stages` (snapshot, conversion, restore), `controllers.stacks.outcomes`, `probation.response` and
+`undo.automatic`.
 Everything follows from committed state and from the nodes' reports, so a new leader continues where the last stopped.
 """
 
 from collections.abc import Iterator
 
+from swarmlet.features.deployments.probation import response
+from swarmlet.features.deployments.probation.verdicts import begin_probation
 from swarmlet.features.deployments.stages import awaited_data, overlap
 from swarmlet.features.deployments.stages.conversions import advance_conversion, fail_conversion
 from swarmlet.features.deployments.stages.restore import advance_restore, fail_restore
@@ -97,6 +100,20 @@ def describe_volume_work(inputs: ReconcileInput, deployment: Deployment) -> str:
     return "; ".join(describe_progress(inputs, operation) for operation in running) or "finishing"
 
 
+def may_run_trial(state: ClusterState, deployment: Deployment) -> bool:
+    """Return whether a deployment is being rehearsed, or is on probation and still needs its trial."""
+    if deployment.status is DeploymentStatus.REHEARSING:
+        return True
+    probation = deployment.probation
+    if deployment.status is not DeploymentStatus.HEALTHY or probation is None:
+        return False
+    current = state.current_deployment(deployment.stack)
+    is_current = current is not None and current.value.number == deployment.number
+    # The stack's next release needs the room more.
+    statuses = {stored.value.status for stored in state.deployments[deployment.stack].values()}
+    return is_current and probation.is_open and probation.needs_trial and DeploymentStatus.REHEARSING not in statuses
+
+
 def _advance_stack(inputs: ReconcileInput, stack: StackName) -> Iterator[Transaction | None]:
     """Yield a stack's next transactions, and None for a deployment that has to wait."""
     state = inputs.state
@@ -114,10 +131,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName) -> Iterator[Transac
             yield build_status(stored, awaited_data.resume_deployment(deployment, inputs.now))
         elif is_held and _has_rival_withdrawn(state, deployment):
             yield build_status(stored, deployment.with_status(DeploymentStatus.QUEUED, inputs.now))
-        # A rehearsal tries a deployment on a temporary clone of the stack, which is removed afterwards.
-        clone = deployment.rehearsal.clone if deployment.rehearsal else ""
-        if clone in state.stacks and deployment.status is not DeploymentStatus.REHEARSING:
-            yield build_stack_removal(state, StackName(clone))
+        yield from (build_stack_removal(state, clone) for clone in _list_unneeded_clones(state, deployment))
 
     current = state.current_deployment(stack)
     is_quiescent = current is not None and current.value.is_quiescent
@@ -129,8 +143,21 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName) -> Iterator[Transac
         yield _expire_orphans(inputs, stack)
     elif current.value.status is DeploymentStatus.ROLLING_BACK:
         yield automatic.undo(inputs, current)
+    elif response.awaits_response(current.value):
+        yield response.respond(inputs, current)
     elif current.value.has_started:
         yield _record_outcome(inputs, current)
+
+
+def _list_unneeded_clones(state: ClusterState, deployment: Deployment) -> list[StackName]:
+    """Return the clones that are left of a deployment's rehearsal, or of its trial, after that has ended."""
+    rehearsal = deployment.rehearsal
+    if rehearsal is None or deployment.status is DeploymentStatus.REHEARSING:
+        return []
+    names = [StackName(name) for name in (rehearsal.clone, *rehearsal.trial_clones) if name in state.stacks]
+    if names and may_run_trial(state, deployment):
+        return [name for name in names if name not in rehearsal.trial_clones]
+    return names
 
 
 def _has_rival_withdrawn(state: ClusterState, deployment: Deployment) -> bool:
@@ -154,7 +181,9 @@ def _record_outcome(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Tr
     failed_task = find_failed_task(inputs.state, inputs.observed, deployment) if has_failed else ""
     judged = judged.model_copy(update={"failed_task": failed_task})
     if status is DeploymentStatus.HEALTHY:
-        judged = judged.model_copy(update={"image_ids": losses.list_unpinned_image_ids(inputs, deployment.stack)})
+        image_ids = losses.list_unpinned_image_ids(inputs, deployment.stack)
+        probation = begin_probation(inputs.state, deployment, inputs.now)
+        judged = judged.model_copy(update={"image_ids": image_ids, "probation": probation})
     if not deployment.is_rollback:
         notes = _describe_data_changes(inputs, judged) if status is DeploymentStatus.FAILED else ()
         judged = judged.model_copy(update={"notes": notes})

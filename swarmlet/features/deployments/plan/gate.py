@@ -21,12 +21,13 @@ from swarmlet.model.deployments import (
     list_found_risks,
 )
 from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
-from swarmlet.model.rehearsals import RehearsalOutcome
+from swarmlet.model.rehearsals import DataChange, RehearsalOutcome
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end, prune_attempts
+from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 
 WAITING_MAX = 10
 """How many deployments of a stack may be building, queued, rehearsing or held at once."""
@@ -68,6 +69,9 @@ def rule(plan: Plan, stored: Versioned[Deployment] | None, warnings: Sequence[st
     now = plan.before.now
     recorded_warnings = tuple(warning[:REASON_CHARS_MAX] for warning in warnings[:WARNINGS_MAX])
     deployment = with_risks(plan.request.deployment, plan.risks, plan.request.accepted_risks, now)
+    if _can_be_undone_by_restore(plan):
+        risks = tuple(risk for risk in deployment.risks if risk.kind is not RiskKind.UNSAFE_ROLLBACK)
+        deployment = deployment.model_copy(update={"risks": risks})
     deployment = deployment.model_copy(update={"warnings": recorded_warnings})
 
     # A deploy that activates nothing need not wait for a snapshot, unless it has to be cloned.
@@ -204,6 +208,19 @@ def refuse(deployment: Deployment, why: str, kind: RefusalKind = RefusalKind.CON
     """Return the error for a request about a deployment. `why` follows its name."""
     message = f"deployment {deployment.number} of {deployment.stack} {why}"
     return AdmissionError(AdmissionRefusal("deployment", deployment.key, message, kind))
+
+
+def _can_be_undone_by_restore(plan: Plan) -> bool:
+    """Return whether a plan is that of an update whose snapshot has all that it changes, and that gets a probation.
+
+    That the old code cannot run on the new data is then no harm. It only decides how the update is undone.
+    """
+    deployment = plan.request.deployment
+    report = deployment.binding_report
+    if not deployment.updates or report is None or report.data_change is DataChange.UNKNOWN:
+        return False
+    has_snapshot = plan.activated is not None and bool(plan.activated.snapshots)
+    return has_snapshot and not list_uncovered_data(plan.request.after, deployment.stack)
 
 
 def _with_approvals(deployment: Deployment, risk_ids: Sequence[str], author: str, now: float) -> Deployment:

@@ -14,13 +14,11 @@ from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.features.backup_records.records import repositories_of
-from swarmlet.features.backups.core.requests import build_backup_sources
 from swarmlet.features.backups.stack_restore import SavedServices, SavedStack, SavedStackReader, lacks_images
 from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
-from swarmlet.features.clones.requests import EarlierData
-from swarmlet.features.clones.stack_copies import SnapshotSource
 from swarmlet.features.deployments import endpoints
+from swarmlet.features.deployments.earlier_data import describe_earlier_data
 from swarmlet.features.deployments.endpoints import RestorePointView, RestoreReply, RestoreRequest, TimelineQuery
 from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
 from swarmlet.features.deployments.undo import losses, restores
@@ -343,28 +341,16 @@ class _Restore:
             self._saved_services.check_origins(inputs.state, inputs.now)
             specs = dict(self._saved_services.specs)
             imported = self._describe_import(specs)
-        parent = create_deployment(inputs.state, self._stack, "", inputs.now).model_copy(update={"services": specs})
-        after = restores.apply_restore(inputs, point, parent, imported)
-        empty_names = losses.find_uncovered_data(inputs, after, point).names
 
         record = restores.describe_request(point, self._intent.selector.words)
         first = create_deployment(inputs.state, name, call.principal.name, inputs.now)
-        backups = {key: part.backup for key, part in point.volumes.items() if part.backup}
-        earlier = EarlierData(
-            taken_at=point.taken_at,
-            specs=specs,
-            completed=restores.list_completed(after, point, empty_names),
-            snapshots={key: SnapshotSource(part.node, part.source) for key, part in point.volumes.items() if part.node},
-            backups=build_backup_sources(inputs, source.state if source else inputs.state, backups),
-            state=after,
-            source=source,
-            deployment=first.model_copy(update={"restore": record}),
-        )
+        first = first.model_copy(update={"restore": record})
+        earlier = describe_earlier_data(inputs, point, specs, first, imported, source)
         # The hosts of a stack that does not exist here may still be served by another cluster.
         request = CloneRequest(name=name, has_routes=self._stack in inputs.state.stacks)
         builder = CloneBuilder(call.agent, self._key, call.principal, self._stack, request)
         warnings = builder.list_warnings(snapshot, earlier)
-        lost = list(losses.list_flaws(after, point, self._examinations))
+        lost = list(losses.list_flaws(earlier.state, point, self._examinations))
         lost += [Loss(kind=LossKind.VOLUME, subject=name, text=f"{warning}.") for warning in warnings]
         reply = RestoreReply(
             revision=0,

@@ -2,6 +2,7 @@
 
 - The cluster restores the deployment's snapshot only if that loses nothing (`quiescence`). Otherwise it rolls back the
   services, and leaves the data.
+- It never starts old code that is known or likely to misread the data. The deployment then stays, as `failed`.
 - A deployment is `rolled back` only once its rollback has become healthy.
 """
 
@@ -19,6 +20,7 @@ from swarmlet.model.deployments import (
     WatchStep,
 )
 from swarmlet.model.objects import Service
+from swarmlet.model.rehearsals import DataChange
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.state import ClusterState
@@ -120,7 +122,9 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
 
     notes: tuple[str, ...] = ("there is no healthy deployment to roll back to",)
     steps: list[Transaction] = []
-    if target is not None:
+    if target is not None and (danger := _describe_danger(inputs, deployment, target)):
+        notes = (danger[:REASON_CHARS_MAX],)
+    elif target is not None:
         login_change = login_changes.find_login_change(state, deployment.stack, target.activated_at)
         target = login_changes.with_new_logins(state, target, login_change)
         planned = rollback.plan_rollback(state, inputs.observed, target, inputs.now, is_automatic=True)
@@ -144,6 +148,22 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
     failure = reduce(Transaction.merge, steps, build_status(stored, failed))
     # Its services may have been stopped for a restore that has then failed. Those without a snapshot stay on hold.
     return failure.merge(build_hold_release(state, deployment.stack, inputs.now)) if deployment.has_started else failure
+
+
+def _describe_danger(inputs: ReconcileInput, deployment: Deployment, target: Deployment) -> str:
+    """Return why the old code must not start on the present data, with the ways back; empty if it may."""
+    later_deployments = rollback.list_later_deployments(inputs.state, target)
+    # A failed rollout may have changed little, but a release that has served has done all that it does to the data.
+    has_served = deployment.regression is not None and deployment.data_change is not DataChange.NONE
+    causes = [later for later in later_deployments if later.endangers_old_code or (has_served and later == deployment)]
+    if not rollback.list_possible_writers(inputs.state, inputs.observed, causes):
+        return ""
+    stack = deployment.stack
+    ways = f"'swarmlet rollback {stack} --to {target.number}' starts it anyway"
+    if causes[0].snapshots:
+        restore = f"swarmlet restore {stack} --before {causes[0].number}"
+        ways = f"'{restore}' goes back with the data, and loses the writes since. {ways}"
+    return f"it is not rolled back, because the old code is likely to misread the new data. {ways}"
 
 
 def _roll_back_failed_services(inputs: ReconcileInput, failed: Deployment, refused: Deployment) -> list[Transaction]:

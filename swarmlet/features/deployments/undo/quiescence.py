@@ -4,7 +4,7 @@ That needs three facts, and whatever is unknown counts against:
 
 1. The stack was *quiescent* at the snapshot: no task ran but its private database servers.
 2. Since then only the deployment's new tasks have started, none of them has settled down to work, and none has any
-   other way out of the stack than the network. The cluster's state shows that.
+   other way out of the stack than the network. The cluster's state shows that. `_is_only_way_back` has an exception.
 3. Nothing outside the stack has exchanged data with any task, and the servers keep all that they have on disk and
    write only for their clients. The nodes measure that during a `TrafficWatch`, and `traffic` judges their answers.
 
@@ -22,6 +22,8 @@ from swarmlet.model.ids import service_id, stack_of
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Phase
+from swarmlet.model.probation import Probation
+from swarmlet.model.rehearsals import DataChange
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.service.container import NetworkMode
@@ -125,7 +127,9 @@ def find_end_of_quiescence(inputs: ReconcileInput, deployment: Deployment) -> st
     """
     if deployment.watch is None:
         return "its traffic was not recorded"
-    if deployment.status.is_outcome:
+    is_only_way_back = _is_only_way_back(deployment)
+    is_on_probation = deployment.status is DeploymentStatus.HEALTHY and _is_undecided(deployment.probation)
+    if deployment.status.is_outcome and not (is_only_way_back and is_on_probation):
         return "it has been running"
     for task in _list_related_tasks(inputs.state, deployment):
         if task.created_at < deployment.activated_at and _has_ended(inputs, task):
@@ -138,9 +142,24 @@ def find_end_of_quiescence(inputs: ReconcileInput, deployment: Deployment) -> st
             continue
         if not _is_new_task(deployment, task):
             return f"another task of {task.service} has run meanwhile"
-        if _is_at_work(inputs, deployment, task):
+        if _is_at_work(inputs, deployment, task) and not is_only_way_back:
             return f"{task.service} has been at work"
     return ""
+
+
+def _is_only_way_back(deployment: Deployment) -> bool:
+    """Return whether a deployment is an update that a rollback must not undo.
+
+    Without a restore, a harmful one would stay until a person comes. That outweighs the work that its tasks have done
+    with no input from outside, which the earlier release can do again.
+    """
+    return bool(deployment.updates) and deployment.data_change in (DataChange.EXTENDED, DataChange.REWRITTEN)
+
+
+def _is_undecided(probation: Probation | None) -> bool:
+    if probation is None or probation.settled_at:
+        return False
+    return probation.regression is None or not probation.regression.command
 
 
 def find_snapshot_flaw(inputs: ReconcileInput, deployment: Deployment) -> str:

@@ -3,8 +3,9 @@
 - A rollback is a new deployment. It removes the services that the earlier one lacks, and creates missing ones again.
 - A service that has already run to completion in that deployment does not run again. An old migration cannot undo a
   new one, and may fail on its schema.
-- An automatic rollback leaves each service the image that may have converted its files. A requested one returns all
-  code and says what it risks, except that a database keeps such an image: an older one can destroy those files.
+- An automatic rollback leaves each service the image that may have converted its files, unless a rehearsal has shown
+  that it converts nothing. A requested one returns all code and says what it risks, except that a database keeps such
+  an image: an older one can destroy those files.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -19,6 +20,7 @@ from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState, Phase, TaskStatus
 from swarmlet.model.quantities import format_name_list
+from swarmlet.model.rehearsals import DataChange
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, RevisionOutcome
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
@@ -101,6 +103,9 @@ def plan_rollback(
     deployed_specs = state.deployments[target.stack][current.number].value.services
     running_specs = deployments.index_specs_by_name(list_services(state, target.stack))
 
+    keeps_data_shape = all(later.data_change is DataChange.NONE for later in later_deployments)
+    keeps_data_shape &= bool(later_deployments)
+
     # Each service returns to the target's spec, except for the parts that must stay as they are now.
     services = {}
     notes: list[str] = []
@@ -109,7 +114,7 @@ def plan_rollback(
         if spec != old_spec:
             notes.append(f"{name} keeps the present values of its rotated secrets and configs")
         upgraded_spec = _find_upgraded_database(state, observed, target, old_spec, later_deployments, restored_volumes)
-        if is_automatic and upgraded_spec is None:
+        if is_automatic and upgraded_spec is None and not keeps_data_shape:
             upgraded_spec = _find_converting_service(state, observed, target.stack, old_spec, restored_volumes)
         running_spec = running_specs.get(name)
         deployed_spec = deployed_specs.get(name)
@@ -129,7 +134,8 @@ def plan_rollback(
     completed = target.completed
     if not restored_volumes:
         data_changes = _assess_data_changes(state, observed, target, later_deployments)
-        if data_changes.writers and _may_have_writable_data(state, target.stack, later_deployments):
+        may_have_migrated = bool(data_changes.writers) and not keeps_data_shape
+        if may_have_migrated and _may_have_writable_data(state, target.stack, later_deployments):
             notes.append(describe_changed_data(later_deployments[0], data_changes.writers))
         if data_changes.writers and any(later.breaks_old_code for later in later_deployments):
             notes.append("a rehearsal has found that the old code FAILS on the migrated data")

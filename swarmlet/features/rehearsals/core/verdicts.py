@@ -9,7 +9,14 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from swarmlet.features.rehearsals.core.comparison import DataComparison, format_names
-from swarmlet.model.rehearsals import Finding, FindingKind, RehearsalOutcome, RehearsalReport, RollbackVerdict
+from swarmlet.model.rehearsals import (
+    DataChange,
+    Finding,
+    FindingKind,
+    RehearsalOutcome,
+    RehearsalReport,
+    RollbackVerdict,
+)
 
 FINDINGS_PER_KIND_MAX = 20
 LINES_MAX = 50
@@ -23,6 +30,22 @@ _HARMS = {
     FindingKind.BREAKS_REQUESTS: "breaks requests",
     FindingKind.LONG_LOCK: "blocks a table",
     FindingKind.UNSAFE_ROLLBACK: "cannot be rolled back",
+}
+RESTORE_ONLY = "No data is lost. The old version cannot run on the new data, so only a restore undoes this release."
+_RECOMMENDATIONS = {
+    FindingKind.LOSES_DATA: (
+        "Data would be deleted. Approve only if the release notes announce that, or if you do not need it. "
+        "A restore brings it back, but loses all later writes."
+    ),
+    FindingKind.CHANGES_DATA: (
+        "Nothing is deleted, but existing data is rewritten. Approve if it is the application's own, such as a counter "
+        "or a cache, or if the release notes announce it. A restore undoes it."
+    ),
+    FindingKind.BREAKS_REQUESTS: (
+        "No data is lost, but some requests would stop working. Wait for a later release, unless that is intended."
+    ),
+    FindingKind.LONG_LOCK: "No data is lost, but requests wait during the migration. Approve it at a quiet time.",
+    FindingKind.UNSAFE_ROLLBACK: f"{RESTORE_ONLY} Approve it, unless you rely on a rollback.",
 }
 
 
@@ -50,6 +73,9 @@ class Evidence:
     migrations_s: dict[str, float] = field(default_factory=dict)
     downtime_s: float | None = None
     rollback: RollbackResult = field(default_factory=RollbackResult)
+    data_change: DataChange = DataChange.UNKNOWN
+    can_be_restored: bool = False
+    """Whether it is an update whose snapshot will have all that it changes, so that it needs no rollback."""
     checked: list[str] = field(default_factory=list)
     not_checked: list[str] = field(default_factory=list)
 
@@ -61,12 +87,14 @@ def build_report(evidence: Evidence) -> RehearsalReport:
     return RehearsalReport(
         outcome=outcome,
         summary=summary[:TEXT_CHARACTERS_MAX],
+        recommendation=_recommend(evidence, outcome),
         findings=tuple(_select_findings([*evidence.data.findings, *evidence.findings])),
         diagnosis=_limit([*dict.fromkeys(details), *evidence.diagnosis]),
         migrations_s=evidence.migrations_s,
         downtime_s=evidence.downtime_s,
         rollback=evidence.rollback.verdict,
         rollback_reason=evidence.rollback.reason[:TEXT_CHARACTERS_MAX],
+        data_change=evidence.data_change,
         checked=_limit([*evidence.data.checked, *evidence.checked]),
         not_checked=_limit([*evidence.data.not_checked, *evidence.not_checked]),
     )
@@ -98,9 +126,9 @@ def _choose_outcome(evidence: Evidence) -> tuple[RehearsalOutcome, str]:
     if evidence.failure:
         return RehearsalOutcome.FAILED, evidence.failure
 
-    kinds = {finding.kind for finding in (*evidence.data.findings, *evidence.findings)}
-    if evidence.rollback.verdict is RollbackVerdict.UNSAFE:
-        kinds.add(FindingKind.UNSAFE_ROLLBACK)
+    kinds = _list_kinds(evidence)
+    if evidence.can_be_restored:
+        kinds.discard(FindingKind.UNSAFE_ROLLBACK)
     harms = [harm for kind, harm in _HARMS.items() if kind in kinds]
     if evidence.detaches_data:
         harms.insert(0, "detaches data")
@@ -111,6 +139,29 @@ def _choose_outcome(evidence: Evidence) -> tuple[RehearsalOutcome, str]:
     if not evidence.checked and not evidence.data.checked:
         return RehearsalOutcome.PASSED, "The release became healthy. The stack has no data or requests to compare."
     return RehearsalOutcome.PASSED, "The release became healthy, and the comparison found no harm."
+
+
+def _list_kinds(evidence: Evidence) -> set[FindingKind]:
+    kinds = {finding.kind for finding in (*evidence.data.findings, *evidence.findings)}
+    if evidence.rollback.verdict is RollbackVerdict.UNSAFE:
+        kinds.add(FindingKind.UNSAFE_ROLLBACK)
+    return kinds
+
+
+def _recommend(evidence: Evidence, outcome: RehearsalOutcome) -> str:
+    """Return what is at stake and what to do, for the most serious kind of harm."""
+    if outcome is RehearsalOutcome.FAILED:
+        return ""
+    kinds = _list_kinds(evidence)
+    if outcome is RehearsalOutcome.PASSED:
+        return RESTORE_ONLY if FindingKind.UNSAFE_ROLLBACK in kinds else ""
+    if evidence.detaches_data:
+        return ""  # the plan's risk says what is at stake
+    if outcome is RehearsalOutcome.NOT_REHEARSED and kinds.isdisjoint(
+        (FindingKind.LOSES_DATA, FindingKind.CHANGES_DATA)
+    ):
+        return "It is not known what the release does to your data. Remove the cause, rather than approve it untested."
+    return next((advice for kind, advice in _RECOMMENDATIONS.items() if kind in kinds), "")
 
 
 def _select_findings(findings: Sequence[Finding]) -> list[Finding]:

@@ -254,6 +254,14 @@ class RolloutProgress(Struct):
         is_undone_on_failure = has_target and self.policy.failure_action is FailureAction.ROLLBACK
         return is_deployed_revision and is_undone_on_failure and self.rollout.state is not RolloutState.DONE
 
+    def _endangers_old_code(self) -> bool:
+        """Return whether the revision belongs to a deployment whose data the earlier one is likely to misread."""
+        service = self.service.value
+        stored = self.view.state.current_deployment(service.stack)
+        if stored is None or not stored.value.has_started:
+            return False
+        return stored.value.endangers_old_code and stored.value.changed.get(service.spec.name) == service.revision
+
     def _may_have_upgraded_files(self, target: Revision) -> bool:
         """Return whether the service's files may now be in a format that is too new for `target`'s image."""
         observed = ObservedState({id_: node.observed for id_, node in self.view.nodes.items() if node.observed})
@@ -580,7 +588,7 @@ class RolloutProgress(Struct):
                 f"its old image is not started again, because the new one may have converted its files; {reason}"
             )
             return
-        if is_left_to_deployment:
+        if is_left_to_deployment or self._endangers_old_code():
             self._pause(reason)
             return
         try:

@@ -185,10 +185,22 @@ def list_deployment_problems(state: ClusterState, includes_stack: Callable[[str]
         is_disposable = state.is_copy(stack)  # a clone, or the test of a backup
         if troubled is not None and not is_disposable:
             problems.append(describe_trouble(troubled))
+        current = state.current_deployment(stack)
+        if current is not None and current.value.regression is not None and current.value.regression.command:
+            problems.append(describe_regression(current.value))
     for name, source in sorted(state.tables[GIT_SOURCES].objects.items()):
         if source.value.problem and not source.value.paused and includes_stack(name):
             problems.append(f"{name} cannot deploy from its repository: {source.value.problem}")
     return problems
+
+
+def describe_regression(deployment: Deployment) -> str:
+    """Describe a deployment that has regressed and stays, with the ways back."""
+    regression = deployment.regression
+    assert regression is not None
+    return (
+        f"Deployment {deployment.number} of {deployment.stack} has regressed: {regression.summary} {regression.advice}"
+    )
 
 
 def describe_trouble(deployment: Deployment) -> str:
@@ -199,7 +211,9 @@ def describe_trouble(deployment: Deployment) -> str:
     arguments = f"{deployment.stack} {deployment.number}"
     if deployment.status is DeploymentStatus.HELD:
         risk_ids = ", ".join(risk.id for risk in deployment.unapproved_risks)
-        return f"{name} is held for approval: {risk_ids}. Run 'swarmlet approve {arguments}'."
+        report = deployment.binding_report
+        recommendation = f"{report.recommendation} " if report and report.recommendation else ""
+        return f"{name} is held for approval: {risk_ids}. {recommendation}Run 'swarmlet approve {arguments}'."
     outcomes = {DeploymentStatus.ROLLING_BACK: "is being rolled back", DeploymentStatus.ROLLED_BACK: "was rolled back"}
     outcome = outcomes.get(deployment.status, "has failed")
     sentences = [f"{name} {outcome}: {deployment.reason.rstrip('.')}."]

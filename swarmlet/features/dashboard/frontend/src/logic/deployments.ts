@@ -1,6 +1,6 @@
 /** Describes deployments and their logs. The cluster makes every decision about them. */
 import type { DeploymentStatus, DeploymentView, LogLine, RiskView } from "../api/schema";
-import { formatDate } from "./format";
+import { formatCount, formatDate } from "./format";
 import { pageUrl } from "./urls";
 
 export const deploymentUrl = ({ stack, number }: { stack: string; number: number }) =>
@@ -13,9 +13,19 @@ export const isWaiting = (status: DeploymentStatus) => ["building", "queued", "r
 export const advisesAgainst = ({ status, risks }: DeploymentView) => status === "failed" || risks.length > 0;
 
 /** Return the word for a deployment's badge. `rehearsed` alone would not tell a pass from lost data. */
-export function describeStatus({ status, risks }: DeploymentView): string {
+export function describeStatus({ status, risks, probation_status }: DeploymentView): string {
+  if (status === "healthy" && probation_status === "regressed") return probation_status;
   if (status !== "rehearsed" || !risks.length) return status;
   return risks.some(({ kind }) => kind === "loses-data") ? "loses data" : "has risks";
+}
+
+/** Describe the probation of a healthy deployment, or return "". */
+export function describeProbation({ status, probation, probation_status }: DeploymentView): string {
+  if (status !== "healthy" || !probation || !probation_status) return "";
+  const { regression, ends_at, request_count } = probation;
+  if (regression) return [regression.summary, regression.log_line, regression.advice].filter(Boolean).join(" ");
+  if (probation_status === "settled") return `Settled, after ${formatCount(request_count, "request")}.`;
+  return `On probation until ${formatDate(ends_at)}.`;
 }
 
 /** Return whether a risk is no longer as it was shown. A risk keeps its id when it grows, such as by more files. */

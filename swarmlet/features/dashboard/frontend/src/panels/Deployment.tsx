@@ -12,6 +12,7 @@ import {
   countDropped,
   deploymentUrl,
   describeDeployment,
+  describeProbation,
   describeRequester,
   describeStatus,
   listStages,
@@ -62,6 +63,7 @@ export function DeploymentActions({ deployment, isOwnPage }: { deployment: Deplo
 
 function Summary({ deployment, repository }: { deployment: DeploymentView; repository?: string }) {
   const { stack, number, status, commit, reason, changed, snapshots, rolled_back_by } = deployment;
+  const probation = describeProbation(deployment);
   const isInReport = status === "failed" && deployment.rehearsal?.outcome === "failed";
   return (
     <section class="card" aria-label={`Deployment ${number}`}>
@@ -102,6 +104,7 @@ function Summary({ deployment, repository }: { deployment: DeploymentView; repos
         </ol>
         {reason && !isInReport && <p class={`notice ${toneOf(status)}`}>{reason}</p>}
         <Notice tone="busy" text={deployment.progress} />
+        {probation && <p class={deployment.probation?.regression ? "notice bad" : ""}>{probation}</p>}
         {status === "held" && <p>Nothing has changed yet. The deployment continues once its risks are approved.</p>}
         {deployment.rehearsal && <Report report={deployment.rehearsal} />}
         <Risks risks={deployment.risks} />

@@ -5,7 +5,13 @@ import { redeploy, redeployBranch } from "../actions/deployments";
 import type { DeploymentView, FollowView, StackView } from "../api/schema";
 import { Card, Empty, Loaded, Notice } from "../components/layout";
 import { Badge, Elapsed, Time } from "../components/values";
-import { deploymentUrl, describeDeployment, describeRequester, describeStatus } from "../logic/deployments";
+import {
+  deploymentUrl,
+  describeDeployment,
+  describeProbation,
+  describeRequester,
+  describeStatus,
+} from "../logic/deployments";
 import { toneOf } from "../logic/health";
 import { buildTimeline, listSilentNodes } from "../logic/timeline";
 import { can } from "../state/cluster";
@@ -117,6 +123,7 @@ function Row({ deployment, repository }: { deployment: DeploymentView; repositor
           <Elapsed from={created_at} to={ended_at} />
         </small>
         {(reason || progress) && <p class="reason">{reason || progress}</p>}
+        {describeProbation(deployment) && <p class="reason">{describeProbation(deployment)}</p>}
         {deployment.is_only_rehearsal && risks.length > 0 && (
           <p class="reason">Found {risks.map(({ id }) => id).join(", ")}</p>
         )}

@@ -13,6 +13,7 @@ export function Report({ report }: { report: RehearsalReport }) {
       <p class={`notice ${toneOf(outcome)}`}>
         <strong>Rehearsal: {outcome}.</strong> {report.summary}
       </p>
+      {report.recommendation && <p>{report.recommendation}</p>}
       {diagnosis.length > 0 && <pre class="console">{diagnosis.join("\n")}</pre>}
       {risks.length > 0 && <Findings findings={risks} />}
       {notes.length > 0 && (

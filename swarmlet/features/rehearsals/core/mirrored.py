@@ -1,0 +1,148 @@
+"""Compare how two clones answer the same live requests: one with the current release, and one with the new release.
+
+A difference counts only where the current release has succeeded. Pages that the current release has served may ask for
+files and endpoints that the new one has rightly dropped, so 404 and other complaints about a request are no finding.
+"""
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import NamedTuple
+from urllib.parse import unquote_to_bytes
+
+from swarmlet.features.rehearsals.core.comparison import Measurement
+from swarmlet.model.rehearsals import Finding, FindingKind
+
+SHAPES_MAX = 500
+DATA_WORDS_MAX = 200_000
+COOKIES_MAX = 1000
+LOST_WORDS_MIN = 3
+SLOW_S = 1.0
+SLOW_FACTOR = 5
+CERTAIN_COUNT = 3
+"""After this many harmful answers, and hardly any others, a trial need not go on."""
+_WORD = re.compile(rb"[A-Za-z0-9\x80-\xff]{5,64}")
+_FORGERY_COOKIE = re.compile(rb"(?i)[cx]srf")
+
+
+class Answer(NamedTuple):
+    """A clone's response."""
+
+    status: int
+    """0 if there was none."""
+    took_s: float
+    body: bytes | None = None
+    """None unless it is complete."""
+
+    def __repr__(self) -> str:
+        return f"Answer({self.status})"
+
+    @property
+    def is_success(self) -> bool:
+        """Whether the request was accepted."""
+        return 0 < self.status < 400
+
+
+class Harm(Enum):
+    """A way in which the new release answers worse. The values are for the report."""
+
+    ERROR = "ends with a server error"
+    REFUSAL = "is refused"
+    CONTENT = "no longer shows the stored data"
+    SLOWNESS = f"takes over {SLOW_FACTOR} times as long"
+
+
+_COUNTS_MIN = {Harm.ERROR: 1, Harm.REFUSAL: 2, Harm.CONTENT: 2, Harm.SLOWNESS: CERTAIN_COUNT}
+"""How often a harm must show by the end of a trial. One error suffices, since both clones have had the same input."""
+
+
+class MirrorComparison:
+    """The evidence from one trial's requests. It has users' data, and never leaves the leader's memory."""
+
+    def __init__(self, data: Measurement) -> None:
+        self._data_words = set[bytes]()
+        self._counts = defaultdict[str, Counter[Harm | None]](Counter)
+        """By the method and the shape of the path. None stands for an answer that is as good."""
+        for database in data.databases.values():
+            for table in database.tables:
+                for row in table.sample:
+                    self._learn(" ".join(filter(None, row)).encode())
+
+    @property
+    def request_count(self) -> int:
+        """How many requests were compared."""
+        return sum(counts.total() for counts in self._counts.values())
+
+    def note_write(self, body: bytes) -> None:
+        """Learn the words of a write, which later pages may show even if they are stored encrypted."""
+        self._learn(unquote_to_bytes(body))
+
+    def compare(self, label: str, current: Answer, new: Answer) -> Harm | None:
+        """Record the answers to one request, and return the harm in the new release's, if any."""
+        if not current.is_success or (label not in self._counts and len(self._counts) >= SHAPES_MAX):
+            return None
+        harm = self._find_harm(current, new)
+        if harm is not None or new.is_success:
+            self._counts[label][harm] += 1
+        return harm
+
+    def list_findings(self, *, is_final: bool) -> Iterator[Finding]:
+        """Yield a finding for each shape that mostly shows a harm. Before the end, only the certain ones count."""
+        for label, counts in sorted(self._counts.items()):
+            for harm, count_min in _COUNTS_MIN.items():
+                required_count = count_min if is_final else CERTAIN_COUNT
+                if counts[harm] >= required_count and counts[harm] > 2 * counts[None]:
+                    change = f"{harm.value} ({counts[harm]:,} of {counts.total():,} live requests)"
+                    yield Finding(kind=FindingKind.BREAKS_REQUESTS, subject=label, change=change)
+
+    def _find_harm(self, current: Answer, new: Answer) -> Harm | None:
+        if not new.status or new.status >= 500:
+            return Harm.ERROR
+        if new.status in (401, 403):
+            return Harm.REFUSAL
+        if not new.is_success:
+            return None
+        if current.status == new.status == 200 and self._has_lost_data(current.body, new.body):
+            return Harm.CONTENT
+        return Harm.SLOWNESS if new.took_s > max(SLOW_S, SLOW_FACTOR * current.took_s) else None
+
+    def _has_lost_data(self, current_body: bytes | None, new_body: bytes | None) -> bool:
+        """Return whether a page lacks much of the stored data that it showed. Its own wording may change freely."""
+        if current_body is None or new_body is None:
+            return False
+        shown_words = self._data_words.intersection(_WORD.findall(current_body))
+        lost_count = len(shown_words.difference(_WORD.findall(new_body)))
+        return lost_count >= max(LOST_WORDS_MIN, len(shown_words) / 3)
+
+    def _learn(self, text: bytes) -> None:
+        if len(self._data_words) < DATA_WORDS_MAX:
+            # Times and counters differ between any two clones.
+            self._data_words.update(word for word in _WORD.findall(text) if not word[:1].isdigit())
+
+
+class SessionMap:
+    """The cookies that one clone has set in place of production's, so that a login there lasts too."""
+
+    def __init__(self) -> None:
+        self._pairs: dict[bytes, bytes] = {}
+
+    def learn(self, production_headers: Iterable[bytes], clone_headers: Iterable[bytes]) -> None:
+        """Pair the `Set-Cookie` headers of two responses to the same write."""
+        clone_pairs = {pair.partition(b"=")[0]: pair for pair in map(_read_pair, clone_headers)}
+        for pair in map(_read_pair, production_headers):
+            name = pair.partition(b"=")[0]
+            # A token against forgery must stay equal to its copy in the form that production has served.
+            if name in clone_pairs and not _FORGERY_COOKIE.search(name):
+                self._pairs[pair] = clone_pairs[name]
+        while len(self._pairs) > COOKIES_MAX:
+            del self._pairs[next(iter(self._pairs))]
+
+    def translate(self, cookie_header: bytes) -> bytes:
+        """Return a `Cookie` header with the clone's values."""
+        pairs = (pair.strip() for pair in cookie_header.split(b";"))
+        return b"; ".join(self._pairs.get(pair, pair) for pair in pairs)
+
+
+def _read_pair(set_cookie: bytes) -> bytes:
+    return set_cookie.partition(b";")[0].strip()
