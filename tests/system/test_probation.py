@@ -103,7 +103,7 @@ def test_a_persons_deployment_whose_writes_fail_raises_an_alert_with_the_log_lin
 
     assert alert["severity"] == "critical" and "no such column: pinned" in alert["verdict"]
     assert "has regressed" in lab.cli("status", check=False) and "regressed" in lab.cli("history", "own")
-    lab.cli(*alert["command"].split()[1:], "--yes")
+    lab.cli(*alert["command"].split()[1:])
     assert write_note(lab, "own") == 200
 
 
@@ -131,7 +131,7 @@ def test_a_trial_holds_an_update_that_fails_logged_in_writes_and_a_later_one_rep
     (finding,) = held["rehearsal"]["findings"]
     assert (finding["kind"], finding["subject"]) == ("breaks-requests", "POST /cgi-bin/notes")
     assert lab.fetch() == "tried:1.0"
-    shown = lab.cli("history", "tried", "2", "-o", "json") + lab.cli("events") + lab.agent.log()
+    shown = lab.cli("history", "tried", "2", "-o", "json") + lab.cli("events") + lab.agent.log_file.read_text()
     assert "sesame-4711" not in shown and "private words" not in shown
 
     publish_notes(lab, "tried:1.2")

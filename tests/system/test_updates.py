@@ -85,6 +85,13 @@ class Lab:
     def fetch(self, path: str = "/") -> str:
         return str(eventually("it responds", lambda: fetch_body(self.agent.host.address, 8000, path), 60)).strip()
 
+    def wait_for_events(self, stack: str, text: str) -> list[str]:
+        def find() -> list[str]:
+            return [line for line in self.cli("events", stack).splitlines() if text in line]
+
+        lines: list[str] = eventually(f"an event has {text}", find, 60, 0.5)
+        return lines
+
     def list_notifications(self, stack: str, rule: str) -> list[Any]:
         return [post.body for post in self.webhook.of(rule) if stack in json.dumps(post.body)]
 
@@ -121,7 +128,7 @@ def write_and_update(lab: Lab, application: Application) -> Any:
     return lab.wait_for_update(application.stack, 2)
 
 
-def test_giteas_patch_release_is_applied_unattended_with_one_notification(lab: Lab) -> None:
+def test_giteas_patch_release_is_applied_unattended(lab: Lab) -> None:
     git = read_program(Path(str(shutil.which("git"))), "git")
     git |= {"bin/git-upload-pack": git["bin/git"], "bin/git-receive-pack": git["bin/git"]}
     git["usr/bin/env"] = scanners.BUSYBOX.read_bytes()
@@ -140,15 +147,15 @@ def test_giteas_patch_release_is_applied_unattended_with_one_notification(lab: L
     assert (deployment["status"], deployment["rehearsal"]["outcome"]) == ("healthy", "passed")
     assert "1.25.5" in lab.fetch("/api/v1/version") and gitea.read() == gitea.acknowledged
     assert "gitea:1.25.5 # the application" in lab.cli("history", "--source", "gitea")
-    eventually("the owner is told", lambda: lab.list_notifications("deployment 2 of gitea", "deploy"), 60)
-    (notification,) = lab.list_notifications("deployment 2 of gitea", "deploy")
-    assert "web from 1.25.4 to 1.25.5" in notification["summary"] and "Rehearsal: passed" in notification["summary"]
+    (event,) = lab.wait_for_events("gitea", "Rehearsal: passed")
+    assert "web from 1.25.4 to 1.25.5" in event and deployment["probation_status"] == "on probation"
+    assert not lab.list_notifications("deployment 2 of gitea", "deploy"), "it has not settled"
 
     older = lab.deploy("gitea", "gitea:1.25.4", ports=["8000:3000"], check=False, **{"x-swarmlet": extension})
     assert "downgrades:web" in older and "1.25.5" in lab.fetch("/api/v1/version")
 
 
-def test_ntfys_minor_release_is_held_because_its_rollback_is_unsafe(lab: Lab) -> None:
+def test_ntfys_minor_release_is_applied_although_only_a_restore_can_undo_it(lab: Lab) -> None:
     for version in ("2.17", "2.21"):
         files = read_program(conda_tools.install(f"ntfy{version}"), "ntfy")
         publish(lab.upstream, f"acme/ntfy:v{version}.0", "exec ntfy serve", files)
@@ -163,13 +170,12 @@ def test_ntfys_minor_release_is_held_because_its_rollback_is_unsafe(lab: Lab) ->
     lab.deploy("ntfy", "ntfy:v2.17.0", ports=["8000:80"], environment=environment, **{"x-swarmlet": extension})
     ntfy = Ntfy(lab.hosts, "ntfy", "ntfy.yaml")
 
-    held = write_and_update(lab, ntfy)
+    update = write_and_update(lab, ntfy)
 
-    assert [risk["id"] for risk in held["risks"]] == ["unsafe-rollback:ntfy"]
-    assert [row["status"] for row in lab.list_updates("ntfy")] == ["held"]
-    eventually("the owner is told", lambda: lab.list_notifications("ntfy", "deployment-held"), 60)
-    lab.cli("approve", "ntfy", "2", "--accept-risk", "unsafe-rollback:ntfy")
+    assert (update["status"], update["risks"], update["rehearsal"]["rollback"]) == ("healthy", [], "unsafe")
     assert ntfy.read() == ntfy.acknowledged and lab.list_updates("ntfy") == []
+    lab.cli("restore", "ntfy", "--before", "2", "--yes")
+    assert ntfy.read() == ntfy.acknowledged
 
 
 @pytest.mark.parametrize(
@@ -325,7 +331,7 @@ def test_a_vulnerability_is_named_as_fixed_and_is_gone_after_the_update(lab: Lab
 
     assert fixes == ["CVE-2019-10906"]
     eventually("it is gone", lambda: "wiki" not in lab.cli("image", "scan", "CVE-2019-10906", check=False), 120, 1)
-    eventually("the owner is told", lambda: lab.list_notifications("Fixed: CVE-2019-10906", "deploy"), 60)
+    lab.wait_for_events("wiki", "Fixed: CVE-2019-10906")
 
 
 def test_a_check_downloads_no_layer_and_a_failing_registry_is_not_called_up_to_date(lab: Lab) -> None:
@@ -366,6 +372,6 @@ def test_a_new_leader_continues_an_update_and_repeats_nothing() -> None:
         first, second = lab.wait_for_update("first", 2), lab.wait_for_update("second", 2)
         assert (first["status"], second["status"]) == ("healthy", "healthy")
         assert second["created_at"] >= first["ended_at"], "one stack at a time"
-        eventually("the owner is told", lambda lab=lab: lab.list_notifications("2 of second", "deploy"), 60)
+        lab.wait_for_events("second", "Rehearsal: passed")
         assert len(lab.list_deployments("first")) == len(lab.list_deployments("second")) == 2
-        assert len(lab.list_notifications("deployment 2 of first", "deploy")) == 1
+        assert len(lab.wait_for_events("first", "Rehearsal: passed")) == 1

@@ -14,11 +14,14 @@ from aiohttp import ClientSession, web
 from lab.signing import Repository, public_pem
 from swarmlet._util.waiting import wait_until
 from swarmlet.cluster.duty import DutyCounters, StepResult, Term
+from swarmlet.features.alerts.core.cluster_rules import AlertContext
+from swarmlet.features.alerts.core.deployment_rules import evaluate_update_reminders
 from swarmlet.features.updates.core import watches
 from swarmlet.features.updates.core.watches import DAY_S
 from swarmlet.features.updates.updater import Updater
-from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin
+from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, Rehearsal, Risk, RiskKind
 from swarmlet.model.ids import StackName
+from swarmlet.model.rehearsals import RehearsalOutcome, RehearsalReport
 from swarmlet.model.transaction import build_write
 from tests.api.api_builders import TOKEN
 from tests.features.images.upstream.test_client import answering
@@ -59,6 +62,20 @@ class Leader:
         history = self.deployer.state.deployments[StackName(stack)]
         stored = history[max(history)]
         await self.deployer.agent.consensus.submit(build_write(stored.value.with_status(status, time.time()), stored))
+
+    async def pass_rehearsal(self) -> None:
+        report = RehearsalReport(outcome=RehearsalOutcome.PASSED, summary="")
+        await self._end_rehearsal(DeploymentStatus.QUEUED, rehearsal=Rehearsal(applies=True, report=report))
+
+    async def hold(self, kind: RiskKind) -> None:
+        await self._end_rehearsal(DeploymentStatus.HELD, risks=(Risk(kind=kind, subject=SHOP, text=""),))
+
+    async def _end_rehearsal(self, status: DeploymentStatus, **fields: Any) -> None:
+        history = self.deployer.state.deployments[SHOP]
+        stored = history[max(history)]
+        now = time.time() + self.skipped_s
+        ended = stored.value.with_status(DeploymentStatus.QUEUED, now).with_status(status, now, **fields)
+        await self.deployer.agent.consensus.submit(build_write(ended, stored))
 
     def list_updates(self, stack: str = SHOP) -> list[Deployment]:
         history = self.deployer.state.deployments[StackName(stack)]
@@ -110,26 +127,105 @@ async def test_nothing_is_updated_by_default(leader: Leader, repository: Reposit
 
 
 @pytest.mark.usefixtures("releases")
-async def test_an_update_waits_for_its_delay_and_its_window_and_is_then_rehearsed(leader: Leader) -> None:
+async def test_an_update_is_rehearsed_on_its_last_day_and_then_waits_for_its_window(
+    leader: Leader,
+) -> None:
     fifth_day = time.strftime("%a", time.gmtime(time.time() + 5 * DAY_S)).lower()
-    await leader.configure(delay="3d")
-    await leader.run()
-    leader.skipped_s = 2.9 * DAY_S
-    await leader.run()
-    rows = await leader.list_rows()
-    leader.skipped_s = 3.1 * DAY_S
     await leader.configure(delay="3d", window=f"{fifth_day} 00:00-24:00")
+    await leader.run()
+    leader.skipped_s = 1.9 * DAY_S
+    await leader.run()
+    statuses = {row["target"]: row["status"] for row in await leader.list_rows()}
+    assert statuses == {"1.0.1": "scheduled", "1.1.0": "available", "2.0.0": "available"}
+
+    leader.skipped_s = 2.1 * DAY_S
+    await leader.run()
+    (update,) = leader.list_updates()
+    assert (update.origin, update.status, update.position) == (Origin.UPDATE, DeploymentStatus.REHEARSING, 0)
+    assert leader.list_messages() == ["from 1.0.0 to 1.0.1"]
+
+    await leader.pass_rehearsal()
+    waits = []
+    for day in (2.9, 3.1, 5):
+        leader.skipped_s = day * DAY_S
+        await leader.run()
+        waits.append(leader.list_updates()[0].awaits_window(time.time() + leader.skipped_s))
+    assert waits == [True, True, False]
+
+
+@pytest.mark.usefixtures("releases")
+async def test_an_update_without_time_for_a_trial_begins_only_in_its_window(leader: Leader) -> None:
+    fifth_day = time.strftime("%a", time.gmtime(time.time() + 5 * DAY_S)).lower()
+    await leader.configure(delay="5s", window=f"{fifth_day} 00:00-24:00")
+    await leader.run()
+    leader.skipped_s = DAY_S
     await leader.run()
     assert leader.list_updates() == []
 
     leader.skipped_s = 5 * DAY_S
     await leader.run()
 
-    statuses = {row["target"]: row["status"] for row in rows}
-    assert statuses == {"1.0.1": "scheduled", "1.1.0": "available", "2.0.0": "available"}
-    (update,) = leader.list_updates()
-    assert (update.origin, update.status, update.position) == (Origin.UPDATE, DeploymentStatus.REHEARSING, 0)
     assert leader.list_messages() == ["from 1.0.0 to 1.0.1"]
+
+
+async def test_an_image_that_is_replaced_during_its_trial_is_not_deployed(leader: Leader, releases: Repository) -> None:
+    await leader.configure(delay="1h")
+    await leader.run()
+    await leader.pass_rehearsal()
+
+    releases.push("1.0.1", "repaired")
+    leader.skipped_s = 2 * 3600
+    await leader.run(rounds=1)
+
+    (update,) = leader.list_updates()
+    assert update.status is DeploymentStatus.SUPERSEDED and "withdrawn or replaced" in update.reason
+
+
+async def test_a_newer_release_replaces_a_held_one(leader: Leader, releases: Repository) -> None:
+    await leader.run()
+    await leader.hold(RiskKind.CHANGES_DATA)
+    leader.skipped_s = 30 * DAY_S
+    await leader.run()
+    assert len(leader.list_updates()) == 1, "a finding does not pass by itself"
+
+    releases.push("1.0.2")
+    await leader.check()
+    await leader.run()
+
+    assert leader.list_messages() == ["from 1.0.0 to 1.0.1", "from 1.0.0 to 1.0.2"]
+    assert [update.status for update in leader.list_updates()] == ["superseded", "rehearsing"]
+
+
+@pytest.mark.usefixtures("releases")
+async def test_an_update_that_could_not_be_rehearsed_is_tried_again_less_and_less_often(leader: Leader) -> None:
+    await leader.run()
+    counts = []
+
+    for waited_s in (1000, 1000, 3000):
+        if leader.list_updates()[-1].status is DeploymentStatus.REHEARSING:
+            await leader.hold(RiskKind.NOT_REHEARSED)
+        leader.skipped_s += waited_s
+        await leader.run()
+        counts.append(len(leader.list_updates()))
+
+    assert counts == [2, 2, 3]
+
+
+@pytest.mark.usefixtures("releases")
+async def test_a_stack_that_falls_behind_gets_a_reminder_every_week(leader: Leader) -> None:
+    await leader.run()
+    await leader.hold(RiskKind.LOSES_DATA)
+    await leader.run()
+    agent = leader.deployer.agent
+    keys = []
+
+    for day in (6, 8, 13, 15):
+        snapshot = agent.take_snapshot()
+        now = time.time() + day * DAY_S
+        context = AlertContext(snapshot.state, snapshot.observed, agent.consensus.node_id, now, frozenset())
+        keys.append([condition.key.dedup_key for condition in evaluate_update_reminders(context)])
+
+    assert keys == [[], ["1"], ["1"], ["2"]]
 
 
 @pytest.mark.parametrize("outcome", [DeploymentStatus.FAILED, DeploymentStatus.CANCELLED])

@@ -12,7 +12,8 @@ from swarmlet.model.rehearsals import DataChange, RehearsalOutcome, RehearsalRep
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.updates import ImageUpdate
-from tests.features.deployments.deployment_builders import STACK, Releases
+from tests.features.deployments.deployment_builders import STACK
+from tests.features.deployments.test_snapshots import StatefulReleases
 
 LOGIN = "POST /login"
 HOME = "GET /"
@@ -24,8 +25,16 @@ def outcome(request: str, successes: int = 0, *, took_s: float = 0.05, **failure
     return ShapeOutcomes(STACK, "app", request, tuple(latencies), **failures)
 
 
+def describe_update(change: DataChange, *, is_unsafe: bool) -> dict[str, object]:
+    """Return the fields of an update whose rehearsal has passed."""
+    rollback = RollbackVerdict.UNSAFE if is_unsafe else RollbackVerdict.NOT_TESTED
+    report = RehearsalReport(outcome=RehearsalOutcome.PASSED, summary="", data_change=change, rollback=rollback)
+    update = ImageUpdate(service="app", old="docker.io/library/app:1", new="docker.io/library/app:2")
+    return {"updates": (update,), "rehearsal": Rehearsal(applies=True, report=report)}
+
+
 @dataclass
-class Site(Releases):
+class Site(StatefulReleases):
     record: RequestRecord = field(default_factory=lambda: RequestRecord(stack=STACK))
     _state_copy: ClusterState | None = None
 
@@ -59,10 +68,7 @@ class Site(Releases):
 
     def update(self, *services: ServiceSpec, change: DataChange, is_unsafe: bool = False, rounds: int = 30) -> None:
         """Deploy an update whose rehearsal has passed."""
-        rollback = RollbackVerdict.UNSAFE if is_unsafe else RollbackVerdict.NOT_TESTED
-        report = RehearsalReport(outcome=RehearsalOutcome.PASSED, summary="", data_change=change, rollback=rollback)
-        update = ImageUpdate(service="app", old="docker.io/library/app:1", new="docker.io/library/app:2")
-        number = self.open(updates=(update,), rehearsal=Rehearsal(applies=True, report=report))
+        number = self.open(**describe_update(change, is_unsafe=is_unsafe))
         self.activate(*services, takes_snapshot=True, number=number)
         self.run(rounds)
 
@@ -72,6 +78,6 @@ def a_site(*services: ServiceSpec, nodes: tuple[str, ...] = ("n1",)) -> Site:
     site = Site.of(*nodes)
     site.restarts_of_bad = 3
     site.bad_images.add("app:bad")
-    site.release(*services)
+    site.deploy_services(*services)
     site.serve(outcome(LOGIN, 1), outcome(HOME, 4))
     return site

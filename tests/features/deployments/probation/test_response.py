@@ -5,16 +5,20 @@ import pytest
 from swarmlet.features.activity.core import plan_feed
 from swarmlet.features.alerts.core.cluster_rules import AlertContext
 from swarmlet.features.alerts.core.deployment_rules import evaluate_regressions
+from swarmlet.features.deployments.plan import gate
+from swarmlet.features.deployments.plan.gate import Passage
 from swarmlet.model.activity import ACTIVITY, ActivityKind
 from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Health, Phase
 from swarmlet.model.probation import PROBATION_S
 from swarmlet.model.rehearsals import DataChange
-from swarmlet.model.traffic import TrafficReport
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
-from tests.features.deployments.deployment_builders import service
-from tests.features.deployments.probation.probation_builders import Site, a_site
-
-CLIENT = TrafficReport(peers={"web.app": ["203.0.113.9"]})
+from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment
+from tests.features.deployments.deployment_builders import STACK, service
+from tests.features.deployments.plan.plan_builders import make_plan
+from tests.features.deployments.probation.probation_builders import Site, a_site, describe_update
+from tests.features.deployments.test_snapshots import CLIENT, app
+from tests.workloads.controllers.controllers_builders import a_stack
 
 
 def list_alerts(site: Site) -> list:
@@ -93,3 +97,63 @@ def test_failed_update_that_has_only_extended_the_data_is_rolled_back() -> None:
     site.update(service("app:bad"), change=DataChange.EXTENDED, rounds=60)
 
     assert site.outcomes() == [("healthy", 0), ("rolled back", 0), ("healthy", 1)]
+
+
+def crash_later(site: Site) -> None:
+    (task,) = site.running()
+    site.stuck_images.add(task.template.image)
+    site.publish(task, Phase.BACKOFF, Health.UNKNOWN, crash_looping=True, restarts=5, message="exited with status 1")
+    site.serve(after_s=3600)
+    site.stuck_images.clear()
+
+
+@pytest.mark.parametrize("change", [DataChange.EXTENDED, DataChange.REWRITTEN])
+def test_migrated_update_that_no_client_has_reached_is_restored(change: DataChange) -> None:
+    site = a_site(app("1"))
+    site.update(app("2"), change=change)
+    assert site.statuses() == ["healthy", "healthy"]
+
+    crash_later(site)
+    site.run()
+
+    assert site.outcomes() == [("healthy", 0), ("rolled back", 0), ("healthy", 1)]
+    assert site.current.is_restore and site.images() == {"app:1"}
+
+
+def test_migrated_update_that_a_client_has_reached_is_neither_restored_nor_stopped() -> None:
+    site = a_site(app("1"))
+    site.update(app("2"), change=DataChange.REWRITTEN)
+    site.traffic[NodeId("n1")] = CLIENT
+
+    crash_later(site)
+    site.run()
+
+    (alert,) = list_alerts(site)
+    assert (site.statuses(), site.epoch(), site.count_tasks("app:2")) == (["healthy", "healthy"], 1, 1)
+    assert alert.command == "swarmlet restore web --before 2" and "loses the writes since" in alert.summary
+
+
+def test_application_with_a_volume_gets_its_old_image_back_if_its_data_has_the_same_shape() -> None:
+    site = a_site(app("1"))
+    site.update(app("2"), change=DataChange.NONE)
+
+    site.fail_logins()
+    site.run()
+
+    assert site.images() == {"app:1"} and not site.current.is_restore
+
+
+@pytest.mark.parametrize(
+    ("is_update", "has_snapshot", "passage"),
+    [(True, True, Passage.IS_ACTIVATED), (True, False, Passage.BEGINS_TO_WAIT), (False, True, Passage.BEGINS_TO_WAIT)],
+)
+def test_old_code_that_fails_on_the_new_data_holds_no_update_that_can_be_restored(
+    is_update: bool, has_snapshot: bool, passage: Passage
+) -> None:
+    site = a_site(app("1"))
+    fields = describe_update(DataChange.REWRITTEN, is_unsafe=True) | ({} if is_update else {"updates": ()})
+    deployment = create_deployment(site.state, STACK, "ada", site.now).model_copy(update=fields)
+
+    ruling = gate.rule(make_plan(site.inputs, a_stack(app("2")), deployment, snapshot=has_snapshot), None)
+
+    assert ruling.passage is passage and ruling.deployment.avoids_overlap

@@ -1,0 +1,63 @@
+"""The comparison of two clones' answers to live requests."""
+
+import pytest
+
+from swarmlet.features.rehearsals.core.comparison import Measurement
+from swarmlet.features.rehearsals.core.mirrored import Answer, MirrorComparison, SessionMap
+
+PAGE = Answer(200, 0.1, b"<h1>Vault</h1> apple banana cherry")
+
+
+def list_changes(*pairs: tuple[Answer, Answer], is_final: bool = True) -> list[str]:
+    comparison = MirrorComparison(Measurement(0, {}))
+    comparison.note_write(b"first=apple&second=banana%20cherry")
+    for current, new in pairs:
+        comparison.compare("GET /vault", current, new)
+    return [finding.change for finding in comparison.list_findings(is_final=is_final)]
+
+
+@pytest.mark.parametrize(
+    ("new", "change"),
+    [
+        (Answer(500, 0.1), "ends with a server error"),
+        (Answer(0, 30), "ends with a server error"),
+        (Answer(403, 0.1), "is refused"),
+        (Answer(200, 0.1, b"<h1>Vault</h1> (cannot be decrypted)"), "no longer shows the stored data"),
+        (PAGE._replace(took_s=1.5), "takes over 5 times as long"),
+    ],
+)
+def test_a_worse_answer_is_a_finding_that_quotes_nothing(new: Answer, change: str) -> None:
+    assert list_changes(*[(PAGE, new)] * 3) == [f"{change} (3 of 3 live requests)"]
+
+
+@pytest.mark.parametrize(
+    ("current", "new"),
+    [
+        (PAGE, Answer(200, 0.1, b"<main>Your secrets</main> cherry, banana and apple")),
+        (PAGE, Answer(404, 0.1)),
+        (PAGE, Answer(301, 0.1, b"")),
+        (PAGE, Answer(200, 0.1, None)),
+        (PAGE._replace(took_s=1.0), PAGE._replace(took_s=3.0)),
+        (Answer(500, 0.1), Answer(500, 0.1)),
+    ],
+    ids=["redesign", "dropped", "moved", "too long", "busy host", "old fault"],
+)
+def test_an_ordinary_difference_is_none(current: Answer, new: Answer) -> None:
+    assert list_changes(*[(current, new)] * 10) == []
+
+
+def test_a_single_error_counts_only_if_the_path_has_not_worked_by_the_end() -> None:
+    failure = (PAGE, Answer(500, 0.1))
+
+    assert not list_changes(failure, is_final=False)
+    assert not list_changes(failure, (PAGE, PAGE))
+    assert list_changes(failure)
+
+
+def test_a_login_lasts_on_a_clone_and_keeps_its_token_against_forgery() -> None:
+    sessions = SessionMap()
+
+    sessions.learn([b"id=live; HttpOnly", b"csrftoken=live"], [b"csrftoken=clone", b"id=clone; HttpOnly"])
+
+    assert sessions.translate(b"theme=dark; id=live;csrftoken=live") == b"theme=dark; id=clone; csrftoken=live"
+    assert sessions.translate(b"id=other") == b"id=other"
