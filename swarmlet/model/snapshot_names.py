@@ -15,6 +15,8 @@ class SnapshotKind(Enum):
     """A user has taken it, or this release does not know its name."""
     DEPLOY = auto()
     """The data just before a deployment."""
+    UPDATE = auto()
+    """The data just before an update of images. It is named like `DEPLOY`, so no name parses to this kind."""
     POINT = auto()
     """One of the periodic snapshots ("points in time") of a btrfs volume."""
     REPLACED = auto()

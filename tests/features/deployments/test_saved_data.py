@@ -11,12 +11,14 @@ from swarmlet.features.deployments.undo.timeline import RestorePoint, Selector, 
 from swarmlet.features.deployments.undo.traffic import Examination
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.losses import list_retained_losses
+from swarmlet.features.volumes.snapshots.lifetimes import CollectionFacts, select_expired
 from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.deployments import SAVED_DATA, DeploymentStatus, RestorePointKind, Risk, RiskKind
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, SharedMiddleware
+from swarmlet.model.updates import ImageUpdate
 from swarmlet.model.volumes import CopyReport, CopyRole, SnapshotInfo
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
@@ -107,6 +109,33 @@ def test_permanent_id_brings_replaced_data_back_with_its_code(cluster: Restoring
     assert is_same == (event != "removal and a new deploy")
     assert {part.source for part in plan.point.volumes.values()} == {"before-epoch-2"}
     assert (cluster.statuses()[-1], cluster.images()) == ("healthy", {"app:2", "postgres:17"})
+
+
+@pytest.mark.parametrize("has_earlier_record", [False, True])
+def test_update_is_restored_by_its_number_months_after_it_has_left_the_history(
+    cluster: RestoringCluster, has_earlier_record: bool
+) -> None:
+    cluster.activate(*release("2"), takes_snapshot=True)
+    if has_earlier_record:
+        cluster.await_outcome()
+    updates = (ImageUpdate(service="app", old="app:1", new="app:2"),)
+    assert cluster.commit(cluster.stored(2).build_update(updates=updates))
+    cluster.await_outcome()
+    for version in range(3, 4 + ACTIVATED_KEPT_MAX):
+        cluster.ship(*release(str(version)))
+
+    for name, snapshots in cluster.snapshots.items():
+        volume = cluster.state.volumes[name].value
+        infos = [info for _node, info in snapshots.values()]
+        facts = CollectionFacts(cluster.state, volume, infos, cluster.now + 300 * 86_400, volume.options)
+        for expired in select_expired(facts):
+            del snapshots[expired]
+    cluster.run(2)
+    numbers = [point.before_deployment for point in list_points(cluster) if not point.unavailable]
+    cluster.restore(Selector(before=2))
+
+    assert numbers == [3 + ACTIVATED_KEPT_MAX, 2]
+    assert (cluster.statuses()[-1], cluster.images()) == ("healthy", {"app:1", "postgres:17"})
 
 
 def test_records_go_with_the_snapshots_and_the_volumes(cluster: RestoringCluster) -> None:

@@ -28,6 +28,11 @@ def maintain_saved_data(inputs: ReconcileInput, stack: StackName) -> Iterator[Tr
     unrecorded = [successor for successor in successors if successor.saved_data_id not in records]
     for successor in unrecorded:
         yield _build_record(inputs, successor)
+    # Earlier releases have left the updates out, and the lifetime of the snapshots depends on them.
+    for successor in successors:
+        record = records.get(successor.saved_data_id)
+        if record and record.value.successor and successor.updates and not record.value.successor.updates:
+            yield record.build_update(successor=_summarize(successor))
 
     ids_in_history = {successor.saved_data_id for successor in successors}
     for id_, stored in records.items():
@@ -48,22 +53,28 @@ def _build_record(inputs: ReconcileInput, successor: Deployment) -> Transaction:
         stack=successor.stack,
         id=successor.saved_data_id,
         stack_created=stored_stack.created,
-        successor=Deployment(
-            stack=successor.stack,
-            number=successor.number,
-            created_at=successor.created_at,
-            activated_at=successor.activated_at,
-            applied_at=successor.applied_at,
-            snapshots=successor.snapshots,
-            data_at=successor.data_at,
-            restore=successor.restore,
-        ),
+        successor=_summarize(successor),
         release=History(state, successor.stack, inputs.now).find_before(successor),
         nodes=tuple(sorted({volume.node for volume in volumes})),
     )
     # The specs may be garbage once the stack is removed, and the secrets that they name with them.
     write = build_write(record, None, f"record the data from before deployment {successor.number} of {record.stack}")
     return write.with_preconditions(stored_stack.unchanged_precondition)
+
+
+def _summarize(successor: Deployment) -> Deployment:
+    """Return the part of a deployment that a restore and the lifetime of its snapshots need."""
+    return Deployment(
+        stack=successor.stack,
+        number=successor.number,
+        created_at=successor.created_at,
+        updates=tuple(update.model_copy(update={"fixes": ()}) for update in successor.updates),
+        activated_at=successor.activated_at,
+        applied_at=successor.applied_at,
+        snapshots=successor.snapshots,
+        data_at=successor.data_at,
+        restore=successor.restore,
+    )
 
 
 def _is_gone(inputs: ReconcileInput, record: SavedData) -> bool:

@@ -13,6 +13,9 @@ Invariants:
 Points in time are thinned as they age: all for `RECENT_POINTS` intervals, then every tenth for `MEDIUM_POINTS` such
 steps, and finally `OLD_POINTS` for the whole period. With the defaults, that is one per minute for 15 minutes, one per
 ten minutes for two hours, and then one per hour.
+
+The snapshots before updates are thinned over a year, because nobody may look at an application for months after an
+update has damaged its data.
 """
 
 from collections import defaultdict
@@ -47,6 +50,12 @@ OLD_POINTS = 24
 """About this many old points are kept, spread over the whole retention time."""
 DEPLOY_SNAPSHOTS_MAX = 10
 DEPLOY_SNAPSHOT_KEPT_S = 7 * 86_400.0
+UPDATE_SNAPSHOT_KEPT_S = 365 * 86_400.0
+UPDATE_WEEK_S = 7 * 86_400.0
+UPDATE_WEEKS = 8
+"""Besides the latest snapshots before updates, the first of each week is kept for this many weeks."""
+UPDATE_MONTH_S = 4 * UPDATE_WEEK_S
+"""After those, the first of each such period. It has whole weeks, so its first snapshot is also the first of a week."""
 EXPORT_KEPT_S = 1200.0
 """Twice the time that the API gives a client to begin its download. A download keeps its files until it ends."""
 FULL_RESERVES = 0.5
@@ -168,6 +177,28 @@ def _thinned_with_age(snapshots: Sequence[SnapshotInfo], facts: CollectionFacts)
     return expired
 
 
+def _thinned_over_a_year(snapshots: Sequence[SnapshotInfo], facts: CollectionFacts) -> list[SnapshotInfo]:
+    """Keep the snapshots of the last ten updates, and of the first update of each week and later of each month.
+
+    The choice depends on the stack's records and not on this copy's snapshots, so that all volumes keep the same sets.
+    """
+    times = _date_update_snapshots(facts.state, facts.volume.stack)
+    names = sorted(times, key=lambda name: (times[name], name))
+    latest_names = names[-DEPLOY_SNAPSHOTS_MAX:]
+    kept_names = find_undo_names(facts.state, facts.volume.stack)
+    periods_with_snapshot = set[tuple[float, float]]()  # each as its length and its number since the Unix epoch
+    for name in names:
+        age_s = facts.now - times[name]
+        period_s = UPDATE_WEEK_S if age_s <= UPDATE_WEEKS * UPDATE_WEEK_S else UPDATE_MONTH_S
+        # The first snapshot of a period has the data that none of the period's updates has touched.
+        period = period_s, times[name] // period_s
+        is_redundant = name not in latest_names and period in periods_with_snapshot
+        if age_s <= UPDATE_SNAPSHOT_KEPT_S and not is_redundant:
+            kept_names.add(name)
+        periods_with_snapshot.add(period)
+    return [info for info in snapshots if info.name not in kept_names]
+
+
 def _until_run_ends(snapshots: Sequence[SnapshotInfo], facts: CollectionFacts) -> list[SnapshotInfo]:
     if any(key.startswith(VOLUME_BACKUPS) for key in facts.state.unreadable):
         return []  # a record from a newer release may have a run
@@ -207,6 +238,7 @@ POLICIES: Mapping[SnapshotKind, SnapshotPolicy] = {
     # Its prefix is not reserved, so a user may have taken it.
     SnapshotKind.MIGRATION: SnapshotPolicy(Owner.USER, _until_next_migration, rank=None),
     SnapshotKind.DEPLOY: SnapshotPolicy(Owner.CLUSTER, _last_ten_for_a_week, Rank.HISTORY),
+    SnapshotKind.UPDATE: SnapshotPolicy(Owner.CLUSTER, _thinned_over_a_year, Rank.HISTORY),
     SnapshotKind.POINT: SnapshotPolicy(Owner.CLUSTER, _thinned_with_age, Rank.HISTORY),
     SnapshotKind.UNDONE: SnapshotPolicy(Owner.CLUSTER, _last_ten_for_a_week, Rank.UNDONE),
     SnapshotKind.BACKUP: SnapshotPolicy(Owner.TRANSFER, _until_run_ends, rank=None),
@@ -219,8 +251,10 @@ POLICIES: Mapping[SnapshotKind, SnapshotPolicy] = {
 
 
 def classify(state: ClusterState, volume: Volume, info: SnapshotInfo) -> SnapshotKind:
-    """Return a snapshot's kind. Unlike its name, the state tells undone data from other replaced data."""
+    """Return a snapshot's kind. Unlike its name, the state shows whether it is from an update, or undone data."""
     kind = find_snapshot_kind(info.name)
+    if kind is SnapshotKind.DEPLOY and info.name in _date_update_snapshots(state, volume.stack):
+        return SnapshotKind.UPDATE
     is_undone = kind is SnapshotKind.REPLACED and _find_automatic_restore(state, volume, info) is not None
     return SnapshotKind.UNDONE if is_undone else kind
 
@@ -411,6 +445,19 @@ def _list_successions(state: ClusterState, stack: StackName) -> Iterator[tuple[D
     for stored in state.tables[SAVED_DATA].by["stack"].get(stack, {}).values():
         if stored.value.release and stored.value.successor:
             yield stored.value.release, stored.value.successor
+
+
+def _date_update_snapshots(state: ClusterState, stack: StackName) -> dict[str, float]:
+    """Return by snapshot name when each update has started, from the history and from the records that outlast it."""
+    deployments = [stored.value for stored in state.deployments.get(stack, {}).values()]
+    for record in state.tables[SAVED_DATA].by["stack"].get(stack, {}).values():
+        if record.value.successor:
+            deployments.append(record.value.successor)
+    times: dict[str, float] = {}
+    for deployment in deployments:
+        if deployment.updates and deployment.has_started:
+            times |= {ref.name: deployment.applied_at for ref in deployment.snapshots.values()}
+    return times
 
 
 def _list_deploy_snapshots(deployment: Deployment) -> list[str]:

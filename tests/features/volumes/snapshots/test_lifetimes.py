@@ -18,10 +18,11 @@ from swarmlet.features.volumes.snapshots.lifetimes import (
 )
 from swarmlet.model.backups import VOLUME_BACKUPS, BackupRun, VolumeBackups
 from swarmlet.model.clones import Clone
-from swarmlet.model.deployments import Deployment, SnapshotRef, TrafficWatch
+from swarmlet.model.deployments import Deployment, SavedData, SnapshotRef, TrafficWatch
 from swarmlet.model.frozen import StoredModel, encode
 from swarmlet.model.snapshot_names import SnapshotKind
 from swarmlet.model.state import ClusterState
+from swarmlet.model.updates import ImageUpdate
 from swarmlet.model.volumes import RestoreSource, SnapshotInfo, Volume, VolumeOperation, VolumeOptions
 
 HOUR_S, GIB = 3600, 1 << 30
@@ -189,6 +190,52 @@ def test_the_last_ten_deploy_snapshots_are_kept() -> None:
     snapshots = [a_snapshot(f"before-deployment-{number}", number) for number in range(11, 0, -1)]
 
     assert list_expired(snapshots, 20) == ["before-deployment-1"]
+
+
+def a_recorded_update(number: int, at: float) -> SavedData:
+    updates = (ImageUpdate(service="web", old="web:1", new="web:2"),)
+    successor = a_deployment("shop", number).model_copy(update={"updates": updates, "applied_at": at})
+    return SavedData(stack="shop", id=f"before-{number}", stack_created=1, successor=successor)
+
+
+def test_daily_updates_leave_a_thinned_year() -> None:
+    day_s = 24 * HOUR_S
+    days: list[int] = []
+    for today in range(1, 500):
+        days.append(today)
+        snapshots = [a_snapshot(f"before-deployment-{day}", day * day_s) for day in days]
+        expired = list_expired(snapshots, today * day_s, *(a_recorded_update(day, day * day_s) for day in days))
+        days = [day for day in days if f"before-deployment-{day}" not in expired]
+
+    ages = [today - day for day in days]
+    assert len(ages) <= 32 and 365 - 28 <= ages[0] <= 365
+    for older, newer in pairwise(ages):
+        assert older - newer <= (1 if older < 10 else 7 if older <= 56 else 28)
+
+
+def test_the_last_ten_updates_are_kept_for_a_year_whatever_else_is_deployed() -> None:
+    records = [a_recorded_update(number, number) for number in range(1, 11)]
+    snapshots = [a_snapshot(f"before-deployment-{number}", number) for number in range(1, 31)]
+
+    assert list_expired(snapshots, 52 * WEEK_S, *records) == [info.name for info in snapshots[10:]]
+    assert len(list_expired(snapshots, 53 * WEEK_S, *records)) == 30
+
+
+def test_a_volume_that_was_added_later_keeps_the_same_updates_as_the_others() -> None:
+    records = [a_recorded_update(number, number) for number in range(1, 13)]
+    snapshots = [a_snapshot(f"before-deployment-{number}", number) for number in range(1, 13)]
+
+    assert list_expired(snapshots, WEEK_S, *records) == ["before-deployment-2"]
+    assert list_expired(snapshots[1:], WEEK_S, *records) == ["before-deployment-2"]
+
+
+def test_the_snapshot_of_an_update_goes_from_a_full_disk() -> None:
+    state = state_of(*CLUSTER, a_recorded_update(2, 30))
+
+    old, undo = list_droppable_sets(state, {"shop_db": SHOP_SNAPSHOTS})
+
+    assert (old.kind, old.is_undo, undo.is_undo) == (SnapshotKind.UPDATE, False, True)
+    assert is_part_of(old, state, a_volume("shop_db"), SHOP_SNAPSHOTS[0])
 
 
 def test_an_export_s_snapshot_is_kept_for_twenty_minutes_whatever_the_clock_says() -> None:
