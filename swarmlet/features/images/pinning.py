@@ -249,7 +249,7 @@ class ImagePinner:
         if _has_digest(service.image_as_written):  # the Compose file names a digest
             return self._plan_lookup(template)
         if _has_digest(name):  # the deploy request has added a digest
-            return self._plan_lookup(template, await self._qualify_fixed(name, kept), is_from_cluster=True)
+            return self._plan_lookup(template, await self._qualify_fixed(service, kept), is_from_cluster=True)
         if kept is None and not is_pulled:  # only under `pull_policy: never`
             return self._plan_lookup(template)
 
@@ -262,15 +262,18 @@ class ImagePinner:
                 return self._plan_lookup(template)
         return self._plan_lookup(template, kept.name if kept and not is_pulled else "", is_from_cluster=True)
 
-    async def _qualify_fixed(self, name: str, kept: KeptImage | None) -> str:
-        """Return the full name under which the cluster knows an image with a digest, or "" if it does not."""
+    async def _qualify_fixed(self, service: ServiceSpec, kept: KeptImage | None) -> str:
+        """Return the full name under which the cluster knows a service's image with a digest, or "" if it does not."""
+        name = service.template.image
         digest = name.partition("@")[2]
         if kept and kept.name.endswith(digest):
             return kept.name
         for image in await self._list_candidates(name):
             if find_image(self._state, image.pinned_to(digest)):
                 return image.pinned_to(digest)
-        return ""
+        # Recording a manifest can fail, so the catalog's silence does not make the image a local one.
+        stored = self._state.services.get(service_id(self._stack, service.name))
+        return _qualify_as_deployed(name, stored.value.spec) if stored else ""
 
     def _note_unbuilt(self, service: ServiceSpec) -> None:
         """In a dry run, note that a service's image is not built yet, so it can be neither verified nor scanned."""
@@ -368,6 +371,8 @@ class ImagePinner:
             return True  # no node could pull it
         if image.registry or lookup.pull_policy is PullPolicy.ALWAYS:
             return False  # the service names a registry, or asks for a pull
+        if lookup.kept and _has_digest(lookup.name):
+            return False  # nodes have this digest because they have pulled it under the full name
         # The name is short, such as `web`. If the cluster has pulled it before, an image that nodes have under that
         # name may just be the result. So only a `localhost/` image counts then.
         if any(find_image(self._state, candidate) for candidate in await images.resolver.expand(image)):
@@ -494,6 +499,18 @@ def _with_digest(service: ServiceSpec, digest: str | None) -> ServiceSpec:
     tag = "" if image is None or image.tag else f":{image.effective_tag}"
     template = service.template.model_copy(update={"image": f"{service.template.image}{tag}@{digest}"})
     return service.model_copy(update={"template": template, "written_image": service.image_as_written})
+
+
+def _qualify_as_deployed(name: str, deployed: ServiceSpec) -> str:
+    """Return a short name with a digest in the repository that it means for a deployed service, or else ""."""
+    image = ImageReference.parse(name)
+    written = ImageReference.parse(deployed.image_as_written)
+    pinned = ImageReference.parse(deployed.template.image)
+    if not (image and written and pinned) or image.registry or not pinned.registry:
+        return ""
+    if written.repository != image.repository or is_pushed(pinned.repository):
+        return ""
+    return replace(pinned, tag=image.tag).pinned_to(image.digest)
 
 
 def _has_digest(name: str) -> bool:
