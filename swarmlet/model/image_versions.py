@@ -60,6 +60,16 @@ class TagVersion(NamedTuple):
         return self.number, self.build
 
     @property
+    def prefix(self) -> str:
+        """The text before the version. Versions with different prefixes may count different things."""
+        return self.shape[0]
+
+    @property
+    def variant(self) -> str:
+        """The text after the version, such as `-alpine`."""
+        return self.shape[2]
+
+    @property
     def is_date(self) -> bool:
         """Whether the version is a date, which says nothing about compatibility."""
         return self.shape[1] == 0
@@ -88,6 +98,12 @@ def parse_tag(tag: str) -> TagVersion | None:
     if len(numbers) == 1 and len(numbers[0]) > COUNTER_DIGITS_MAX:
         return None
     return _build_version(tag, match["prefix"], len(numbers), match["numbers"], match["suffix"] or "")
+
+
+def has_unordered_version(tag: str) -> bool:
+    """Return whether a tag seems to name one build, such as `2.0-rc1` or a commit, whose successors cannot be told."""
+    is_moving = tag.startswith("latest") or not re.search(r"\d", tag)
+    return not is_moving and parse_tag(tag) is None
 
 
 def list_newer_versions(current: TagVersion, tags: Iterable[str]) -> list[TagVersion]:

@@ -121,6 +121,11 @@ class ImageManifest(StoredModel, key=IMAGE_MANIFESTS + "{repository}@{digest}"):
     """The signatures that admission has accepted. Each node verifies them again."""
     was_loaded: bool = False
     """The image was loaded from an archive under an upstream name. It is backed up even after its tag has moved."""
+    pulled_digests: tuple[Digest, ...] = ()
+    """For an adopted image, the digests under which Docker had it from this repository. An export changes the digest.
+
+    A loaded image without any may have been built locally, so its name says nothing about a registry.
+    """
 
     @property
     def links(self) -> frozenset[tuple[str, str]]:

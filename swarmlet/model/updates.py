@@ -35,6 +35,17 @@ class TagSighting(FrozenModel):
     """The last few digests that the tag was seen with before, the oldest first."""
 
 
+class ChannelSighting(FrozenModel):
+    """The version that a tag such as `latest` named at the last look."""
+
+    tag: PublicName
+    digest: PublicName
+    version: PublicName = ""
+    """The tag of a version with the same digest. Empty if none was found."""
+    passed_at: float = 0.0
+    """When the cluster first saw a newer version than that one. 0 if it has seen none."""
+
+
 class RepositoryWatch(StoredModel, key=REPOSITORY_WATCHES + "{repository}"):
     """The result of the last check of an upstream repository. All stacks that use it share this."""
 
@@ -43,6 +54,8 @@ class RepositoryWatch(StoredModel, key=REPOSITORY_WATCHES + "{repository}"):
     """The tags that services ran at the last attempt."""
     sightings: tuple[TagSighting, ...] = ()
     """Those tags, and their newer versions."""
+    channels: tuple[ChannelSighting, ...] = ()
+    """The tags by which the publisher marks a version as released. Only looked up while there are newer versions."""
     checked_at: float = 0.0
     """When the last successful check began."""
     next_check_at: float = 0.0

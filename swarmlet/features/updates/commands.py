@@ -106,7 +106,7 @@ def _list_updates(client: ApiClient, target: str | None) -> None:
     show_table(
         views,
         "services current available=target kind age=built_at fixes status remark",
-        empty="all upstream images are up to date",
+        empty="the last check found no newer image",
         services=_name_services,
         available=lambda view: view.target or "-",
         age=lambda view: format_age(view.built_at),
@@ -114,7 +114,8 @@ def _list_updates(client: ApiClient, target: str | None) -> None:
     )
     if any(view.can_apply and view.status is UpdateStatus.AVAILABLE for view in views) and not is_machine_readable():
         command = f"swarmlet update {target or 'STACK'} --apply"
-        print(f"'{command}' rehearses and deploys all but major versions, which need --to.", file=sys.stderr)
+        exceptions = "major versions and pre-releases, which need --to"
+        print(f"'{command}' rehearses and deploys all but {exceptions}.", file=sys.stderr)
 
 
 def _check(client: ApiClient, stack: str, request: CheckRequest) -> None:
@@ -131,7 +132,8 @@ def _fetch_updates(client: ApiClient, stack: str, service: str) -> list[UpdateVi
     """Return the updates that are not done."""
     views = client.latest.call(LIST_UPDATES, query=StackQuery(stack=stack or None))
     open_views = [view for view in views if view.status is not UpdateStatus.DONE]
-    return [view for view in open_views if not service or service in view.services]
+    # A row without services is about the whole stack.
+    return [view for view in open_views if not service or not view.services or service in view.services]
 
 
 def _name_services(view: UpdateView) -> str:

@@ -9,6 +9,7 @@ import re
 from collections.abc import Collection
 from contextlib import suppress
 from datetime import datetime
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,7 +20,7 @@ from swarmlet.features.images.catalog.queries import find_manifest
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.signing.signatures import ImageUnverified
 from swarmlet.features.images.upstream.client import UpstreamClient
-from swarmlet.features.updates.core import watches
+from swarmlet.features.updates.core import channels, watches
 from swarmlet.features.updates.core.candidates import Change
 from swarmlet.features.updates.core.watches import Usage
 from swarmlet.model.ids import StackName
@@ -29,7 +30,7 @@ from swarmlet.model.policy import VulnerabilityAction
 from swarmlet.model.scans import IMAGE_SCANS, ScanStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
-from swarmlet.model.updates import REPOSITORY_WATCHES, RepositoryWatch
+from swarmlet.model.updates import REPOSITORY_WATCHES, ChannelSighting, RepositoryWatch
 from swarmlet.node.registries.errors import ImageNotFound, UpstreamError, UpstreamUnavailable
 from swarmlet.workloads.admission.policies.enforcement import effective_policy
 from swarmlet.workloads.admission.policies.requirements import signers_for_image
@@ -47,6 +48,32 @@ class _ImageConfig(msgspec.Struct):
     created: datetime | None = None
 
 
+class _Findings(NamedTuple):
+    """The result of a check."""
+
+    digests: dict[str, str]
+    """By tag to remember."""
+    channels: tuple[ChannelSighting, ...]
+    request_count: int
+
+
+class _DigestReader:
+    """Looks up the digests of a repository's tags, each at most once."""
+
+    def __init__(self, client: UpstreamClient) -> None:
+        self._client = client
+        self.digests: dict[str, str] = {}
+
+    async def read(self, tag: str) -> str:
+        """Return a tag's digest, or "" if the registry lacks the tag. Raises `UpstreamError`."""
+        if tag not in self.digests:
+            try:
+                self.digests[tag] = await _look_up_digest(self._client, tag)
+            except ImageNotFound:  # a tag may be deleted at any time, also the one that a service runs
+                self.digests[tag] = ""
+        return self.digests[tag]
+
+
 async def check_repository(
     agent: AgentContext, repository: str, *, is_thorough: bool, extra_tag: str = ""
 ) -> UpstreamError | None:
@@ -61,13 +88,12 @@ async def check_repository(
     if usage is None:
         return None
     began_at = agent.clocks.now()
-    digests: dict[str, str] = {}
-    request_count = 0
+    findings = _Findings({}, (), 0)
     failure = None
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):
             watch = watches.get_watch(state, repository)
-            digests, request_count = await _read_digests(agent, watch, usage, is_thorough, extra_tag)
+            findings = await _read_repository(agent, watch, usage, is_thorough, extra_tag)
     except UpstreamError as error:
         failure = error
     except TimeoutError:
@@ -78,7 +104,9 @@ async def check_repository(
         if watch.checked_at > began_at:
             return Transaction((), ())  # a later check has overtaken this one
         if failure is None:
-            return _build_watch_write(state, watches.record_check(watch, usage, digests, request_count, began_at))
+            watch = watch.model_copy(update={"channels": findings.channels})
+            checked = watches.record_check(watch, usage, findings.digests, findings.request_count, began_at)
+            return _build_watch_write(state, checked)
         return _build_watch_write(state, watches.record_failure(watch, usage, str(failure), agent.clocks.now()))
 
     await commit_change(agent, build, on_submit=lambda _: None)
@@ -138,33 +166,65 @@ async def request_scan(agent: AgentContext, stack: StackName, change: Change) ->
     await commit_change(agent, build, on_submit=lambda _: None)
 
 
-async def _read_digests(
+async def _read_repository(
     agent: AgentContext, watch: RepositoryWatch, usage: Usage, is_thorough: bool, extra_tag: str
-) -> tuple[dict[str, str], int]:
-    """Return the digest of each tag to remember, and the number of requests. Raises `UpstreamError`."""
+) -> _Findings:
+    """Look up the channels, and the digest of each tag to remember. Raises `UpstreamError`."""
     image = ImageReference.parse(watch.repository)
     assert image is not None, "services run it"
+    now = agent.clocks.now()
     known_digests = {sighting.tag: sighting.digest for sighting in watch.sightings}
     async with agent.get(ImageServices).upstream.open(image) as client:
+        reader = _DigestReader(client)
         listed_tags: Collection[str] = ()
-        request_count = LOGIN_REQUESTS
+        page_count = 0
         if watches.needs_tag_list(usage):
             listed_tags, page_count = await client.list_tags()
-            request_count += page_count
+
+        found_channels = {channel.tag: channel for channel in watch.channels if channel.tag in listed_tags}
+        # Other services may run versions that an earlier search has left out.
+        searches_again = is_thorough or usage.tags != set(watch.followed_tags)
+        for tag in await asyncio.to_thread(channels.select_channels, usage.tags, listed_tags):
+            earlier = found_channels.pop(tag, None)
+            if found := await _read_channel(reader, tag, earlier, usage, listed_tags, searches_again=searches_again):
+                found_channels[tag] = await asyncio.to_thread(channels.record_channel, earlier, found, listed_tags, now)
+        watch = watch.model_copy(update={"channels": tuple(found_channels.values()), "checked_at": now})
+
         tags = await asyncio.to_thread(watches.select_tags, watch, usage, listed_tags)
         if extra_tag in listed_tags:
             tags.add(extra_tag)
-
         digests = {}
         for tag in sorted(tags):
             if tag in known_digests and tag not in usage.tags and not is_thorough:
                 digests[tag] = known_digests[tag]
-                continue
-            request_count += 1
-            # A tag may be deleted at any time, also the one that a service runs.
-            with suppress(ImageNotFound):
-                digests[tag] = await _look_up_digest(client, tag)
-    return digests, request_count
+            elif digest := await reader.read(tag):
+                digests[tag] = digest
+    return _Findings(digests, watch.channels, LOGIN_REQUESTS + page_count + len(reader.digests))
+
+
+async def _read_channel(
+    reader: _DigestReader,
+    tag: str,
+    earlier: ChannelSighting | None,
+    usage: Usage,
+    listed_tags: Collection[str],
+    *,
+    searches_again: bool,
+) -> ChannelSighting | None:
+    """Return the version that a channel names, or None if the channel is gone. Raises `UpstreamError`.
+
+    Args:
+        searches_again: Compare the versions even if the channel has not moved since a search that found none.
+    """
+    digest = await reader.read(tag)
+    if not digest:
+        return None
+    if earlier is not None and earlier.digest == digest and (earlier.version or not searches_again):
+        return ChannelSighting(tag=tag, digest=digest, version=earlier.version)
+    for version in await asyncio.to_thread(channels.list_possible_versions, earlier, usage.tags, listed_tags):
+        if await reader.read(version) == digest:
+            return ChannelSighting(tag=tag, digest=digest, version=version)
+    return ChannelSighting(tag=tag, digest=digest)
 
 
 async def _look_up_digest(client: UpstreamClient, tag: str) -> str:

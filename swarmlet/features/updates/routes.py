@@ -86,7 +86,9 @@ async def apply_updates(call: Call[UpdateRequest]) -> DeployReply:
     candidates = []
     obstacles = []
     for group in _select_groups(call.agent, stack, request.services):
-        candidate, obstacle = policy.choose_requested(call.state, stack, group, request.to)
+        candidate, obstacle = policy.choose_requested(
+            call.state, stack, group.admit_pre_release(request.to), request.to
+        )
         candidates += [candidate] if candidate else []
         obstacles += [obstacle] if obstacle else []
     if not candidates and obstacles:

@@ -16,12 +16,12 @@ from swarmlet.features.updates.core import policy
 from swarmlet.features.updates.core.candidates import Candidate, Change
 from swarmlet.features.updates.core.fixes import list_fixes
 from swarmlet.features.updates.core.sources import Edit, apply_edits
-from swarmlet.features.updates.core.watches import find_upstream_image
 from swarmlet.features.updates.groups import load_source
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX, Deployment, DeploymentStatus, Origin, Rehearsal
 from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.images import is_pushed
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -142,7 +142,8 @@ class Submission:
         # Every other image stays as it is, whatever its pull policy says.
         digests = {}
         for service in list_services(self._state, self._stack):
-            if image := find_upstream_image(self._state, service):
+            image = ImageReference.parse(service.spec.template.image)
+            if image and image.digest and not is_pushed(image.repository):
                 digests[service.spec.name] = image.digest
         digests |= {change.member.name: change.image.digest for change in changes}
 

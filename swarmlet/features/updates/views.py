@@ -41,6 +41,8 @@ class UpdateViews:
             if candidate in newest or candidate == scheduled or is_under_way:
                 yield view
 
+        yield from self._list_pre_releases(group)
+
         if change := find_unmatched(self._state, group):
             image = change.member.image
             yield UpdateView(
@@ -71,16 +73,16 @@ class UpdateViews:
                 return
 
     def list_unfollowed(self) -> Iterator[UpdateView]:
-        """Yield a row for each service whose tag cannot be compared with its registry."""
+        """Yield a row for each service whose image cannot be compared with a registry."""
         for service in list_services(self._state, self._stack):
             remark = gaps.describe_unfollowed(self._state, service)
             image = ImageReference.parse(service.spec.template.image)
-            if remark and image:
+            if remark:
                 yield UpdateView(
                     stack=self._stack,
                     services=[service.spec.name],
-                    repository=image.repository,
-                    current=image.effective_tag,
+                    repository=image.repository if image else "",
+                    current=image.effective_tag if image else "",
                     status=UpdateStatus.UNKNOWN,
                     remark=remark,
                 )
@@ -92,6 +94,17 @@ class UpdateViews:
         for deployment in reversed(activated):
             if deployment.status is DeploymentStatus.HEALTHY and deployment.number not in undone_numbers:
                 yield from self._describe_done(deployment)
+
+    def _list_pre_releases(self, group: Group) -> Iterator[UpdateView]:
+        """Yield a group's newest pre-release, and any other that is being tried."""
+        for candidate in group.pre_releases:
+            view = self._describe(candidate, is_automatic=False, is_next=False)
+            channel = candidate.passed_channel
+            assert channel is not None
+            advice = view.remark or f"--to {view.target} takes it"
+            view.remark = f"pre-release, since {channel.tag} is {channel.version}: {advice}"
+            if candidate == group.pre_releases[-1] or view.status in (UpdateStatus.DEPLOYING, UpdateStatus.HELD):
+                yield view
 
     def _describe_done(self, deployment: Deployment) -> Iterator[UpdateView]:
         for images in dict.fromkeys((update.old, update.new) for update in deployment.updates):

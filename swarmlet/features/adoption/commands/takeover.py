@@ -118,8 +118,10 @@ class Takeover:
         with tempfile.NamedTemporaryFile(prefix="image-", dir=self._journal.scratch_directory) as file:
             with heartbeat("Docker is exporting the image"):
                 engine.run_docker("save", "--output", file.name, image_id, timeout_s=SAVE_TIMEOUT_S)
+            repository = reference.repository
+            digests = self._project.survey.images[image_id].list_pulled_digests(repository)
             with show_layer_progress() as progress:
-                return store_docker_image(self._client, Path(file.name), reference.repository, reference.tag, progress)
+                return store_docker_image(self._client, Path(file.name), repository, reference.tag, progress, digests)
 
     def _admit(self) -> PlanView:
         """Return the plan of the deploy. Raises `SwarmletError` unless it would run Docker's images without a risk."""

@@ -4,6 +4,8 @@ from posixpath import join, normpath
 
 from msgspec import Struct, field
 
+from swarmlet.model.image_reference import ImageReference, qualify_as_docker
+
 LABEL_PREFIX = "com.docker.compose."
 
 
@@ -129,12 +131,36 @@ class Container(_Record, frozen=True):
         return [normpath(join(directory, path)) for path in self.get_label(label).split(",") if path]
 
 
+class Pull(_Record, frozen=True):
+    """A repository from which an image was pulled."""
+
+    repository: str = ""
+
+
+class Identity(_Record, frozen=True):
+    """The origin of an image. Only the containerd store of a recent Docker reports it."""
+
+    pull: list[Pull] | None = None
+
+
 class Image(_Record, frozen=True):
     """An image in Docker's store."""
 
     id: str
     config: Config = Config()
     size: int = 0
+    repo_digests: list[str] | None = None
+    identity: Identity | None = None
+
+    def list_pulled_digests(self, repository: str) -> list[str]:
+        """Return the image's digests in a repository, or none unless it is known to have come from there."""
+        pulls = self.identity.pull if self.identity else None
+        if any(_is_in_repository(pull.repository, repository) for pull in pulls or ()):
+            return [self.id]  # in the containerd store, that is the registry's digest
+        names = [name for name in self.repo_digests or () if _is_in_repository(name, repository)]
+        digests = [name.partition("@")[2] for name in names]
+        # The containerd store lists the id under each of an image's names, also if it was built or tagged locally.
+        return [digest for digest in digests if digest != self.id]
 
 
 class Volume(_Record, frozen=True):
@@ -155,3 +181,8 @@ class Daemon(_Record, frozen=True):
 
     docker_root_dir: str
     security_options: list[str] | None = None
+
+
+def _is_in_repository(name: str, repository: str) -> bool:
+    image = ImageReference.parse(qualify_as_docker(name))
+    return image is not None and image.repository == repository

@@ -49,7 +49,9 @@ def build_manifest_record(state: ClusterState, manifest: ImageManifest, tags: It
         # Recording a manifest again must not forget its accepted signatures, or that it came from an archive.
         signatures = manifest.signatures or previous.value.signatures
         was_loaded = manifest.was_loaded or previous.value.was_loaded
-        manifest = manifest.model_copy(update={"signatures": signatures, "was_loaded": was_loaded})
+        pulled_digests = manifest.pulled_digests or previous.value.pulled_digests
+        fields = {"signatures": signatures, "was_loaded": was_loaded, "pulled_digests": pulled_digests}
+        manifest = manifest.model_copy(update=fields)
 
     bindings = [_make_tag_record(manifest, tag, manifest.created_at) for tag in tags]
     writes = tuple(put(record.key, record) for record in (manifest, *bindings))

@@ -106,10 +106,13 @@ def load_archive(client: ApiClient, path: Path, progress: Progress = ignore_prog
     return results
 
 
-def store_docker_image(client: ApiClient, path: Path, repository: str, tag: str, progress: Progress) -> str:
+def store_docker_image(
+    client: ApiClient, path: Path, repository: str, tag: str, progress: Progress, pulled_digests: Sequence[str] = ()
+) -> str:
     """Store the one image of `docker save`, and return its digest.
 
     `tag` applies only to a repository of the cluster. An upstream tag is shared by all stacks, so none is moved.
+    `pulled_digests` are those under which Docker has the image from an upstream repository.
     """
     is_cluster_image = is_pushed(repository)
     with open_archive(path) as archive:
@@ -118,7 +121,7 @@ def store_docker_image(client: ApiClient, path: Path, repository: str, tag: str,
         )
         manifest = pusher.push_docker_image(archive.read_json(DOCKER_LISTING)[0], tag if is_cluster_image else "")
     if not is_cluster_image:
-        _record_loaded(client, _parse_archived_name(f"{repository}@{manifest.digest}"), [manifest])
+        _record_loaded(client, _parse_archived_name(f"{repository}@{manifest.digest}"), [manifest], pulled_digests)
     return manifest.digest
 
 
@@ -193,11 +196,14 @@ def _list_manifests_and_blobs(archive: ImageArchive, root: Descriptor) -> tuple[
     return manifests, blobs
 
 
-def _record_loaded(client: ApiClient, reference: ImageReference, manifests: Sequence[Descriptor]) -> None:
+def _record_loaded(
+    client: ApiClient, reference: ImageReference, manifests: Sequence[Descriptor], pulled_digests: Sequence[str] = ()
+) -> None:
     """Ask the cluster to record uploaded manifests under an upstream image name, and to tag the first of them."""
     request = ImageLoadRequest(
         repository=reference.repository,
         manifests={manifest.digest: manifest.media_type for manifest in manifests},
         tags={reference.effective_tag: manifests[0].digest} if reference.effective_tag else {},
+        pulled_digests=list(pulled_digests),
     )
     retry(lambda: client.call(LOAD_IMAGE, body=request))

@@ -154,6 +154,9 @@ async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
             _check_uploaded(agent.consensus.replica.state, blob.digest)
         config = manifests.config_of(part)
         parts.append(manifests.with_platform(part, await read(config.digest)) if config else part)
+    if parts:
+        pulled_digests = tuple(map(check_digest, request.pulled_digests))
+        parts[0] = parts[0].model_copy(update={"pulled_digests": pulled_digests})
 
     # An image without a tag gets one from its digest, so that garbage collection keeps it. An attached artifact, which
     # has a subject or a `sha256-…` tag, needs no such protection: it lives as long as its image.

@@ -119,6 +119,8 @@ class ImageLoadRequest(RequestModel):
     """Media types, by digest."""
     tags: dict[str, str] = Field(max_length=200)
     """Digests, by tag."""
+    pulled_digests: list[str] = Field(default_factory=list, max_length=200)
+    """The digests under which the image was pulled from that repository, if it was. It then gets updates from there."""
 
 
 class PushResult(ApiModel):

@@ -9,13 +9,15 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.features.images.catalog.queries import find_image
+from swarmlet.features.updates.core.channels import find_deciding_channel, is_pre_release
 from swarmlet.features.updates.core.sources import Edit, NotEditable, VersionPlace, plan_edit
 from swarmlet.features.updates.core.watches import find_upstream_image, get_watch
 from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.image_versions import UpdateKind, list_newer_versions, parse_tag
 from swarmlet.model.state import ClusterState
-from swarmlet.model.updates import TagSighting
+from swarmlet.model.updates import ChannelSighting, TagSighting
 from swarmlet.workloads.controllers.census import list_services
 
 IsEquivalent = Callable[[ImageReference, ImageReference], bool]
@@ -37,6 +39,8 @@ class Change(NamedTuple):
 
     member: Member
     sighting: TagSighting
+    passed_channel: ChannelSighting | None = None
+    """For a pre-release, the channel that still names an older version."""
 
     @property
     def image(self) -> ImageReference:
@@ -65,6 +69,11 @@ class Candidate(NamedTuple):
         """Since when all of its images have been known."""
         return max(change.sighting.seen_at for change in self.changes)
 
+    @property
+    def passed_channel(self) -> ChannelSighting | None:
+        """The channel that makes one of its images a pre-release, if any does."""
+        return next((change.passed_channel for change in self.changes if change.passed_channel), None)
+
     def list_edits(self) -> set[Edit]:
         """Return the changes of the stack's files and variables. Raises `NotEditable`."""
         edits = set()
@@ -82,6 +91,8 @@ class Group(NamedTuple):
 
     members: tuple[Member, ...]
     candidates: tuple[Candidate, ...]
+    pre_releases: tuple[Candidate, ...] = ()
+    """These are no candidates until a user names their tag."""
 
     @property
     def names(self) -> list[str]:
@@ -97,6 +108,13 @@ class Group(NamedTuple):
     def list_newest(self) -> list[Candidate]:
         """Return the newest candidate of each kind."""
         return list({candidate.kind: candidate for candidate in self.candidates}.values())
+
+    def admit_pre_release(self, tag: str) -> "Group":
+        """Return the group with the pre-release of a tag among its candidates, if it has one."""
+        for candidate in self.pre_releases:
+            if any(change.image.tag == tag for change in candidate.changes):
+                return self._replace(candidates=(*self.candidates, candidate))
+        return self
 
 
 def list_groups(
@@ -120,19 +138,26 @@ def list_groups(
                 merged += group
         groups.append(sorted(merged, key=lambda other: other.name))
 
-    return [Group(tuple(members), tuple(_list_candidates(state, members, is_equivalent))) for members in groups]
+    return [_build_group(state, members, is_equivalent) for members in groups]
 
 
 def find_unmatched(state: ClusterState, group: Group) -> Change | None:
     """Return a member's newest version if the group cannot take it, because another of its images lacks it."""
     offered_changes: list[Change] = []
-    for candidate in group.candidates:
+    for candidate in (*group.candidates, *group.pre_releases):
         offered_changes += candidate.changes
     for member in group.members:
         changes = list(_map_newer_versions(state, member).values())
         if changes and changes[-1] not in offered_changes:
             return changes[-1]
     return None
+
+
+def _build_group(state: ClusterState, members: Sequence[Member], is_equivalent: IsEquivalent) -> Group:
+    candidates = list(_list_candidates(state, members, is_equivalent))
+    releases = tuple(candidate for candidate in candidates if not candidate.passed_channel)
+    pre_releases = tuple(candidate for candidate in candidates if candidate.passed_channel)
+    return Group(tuple(members), releases, pre_releases)
 
 
 def _are_linked(member: Member, other: Member) -> bool:
@@ -165,11 +190,12 @@ def _find_moved_tag(state: ClusterState, member: Member) -> Change | None:
     image = member.image
     watch = get_watch(state, image.repository)
     # If a deploy has pulled the tag since the check, the sighting may be the older of the two images.
-    manifest = state.image_manifests.get(image.repository, {}).get(image.digest)
-    if manifest is not None and manifest.value.created_at > watch.checked_at:
+    manifest = find_image(state, image)
+    pulled_digests = manifest.pulled_digests if manifest else ()
+    if manifest is not None and not pulled_digests and manifest.created_at > watch.checked_at:
         return None
     for sighting in watch.sightings:
-        if sighting.tag == image.tag and sighting.digest != image.digest:
+        if sighting.tag == image.tag and sighting.digest not in (image.digest, *pulled_digests):
             return Change(member, sighting)
     return None
 
@@ -179,8 +205,12 @@ def _map_newer_versions(state: ClusterState, member: Member) -> Mapping[tuple[Up
     current = parse_tag(member.image.tag)
     if current is None:
         return {}
-    sightings = {sighting.tag: sighting for sighting in get_watch(state, member.image.repository).sightings}
+    watch = get_watch(state, member.image.repository)
+    sightings = {sighting.tag: sighting for sighting in watch.sightings}
+    channel = find_deciding_channel(watch.channels, current.tag, watch.checked_at)
     changes: dict[tuple[UpdateKind, object], Change] = {}
     for version in list_newer_versions(current, sightings):
-        changes[current.classify_update(version), version.order] = Change(member, sightings[version.tag])
+        passed_channel = channel if is_pre_release(version.tag, channel) else None
+        change = Change(member, sightings[version.tag], passed_channel)
+        changes[current.classify_update(version), version.order] = change
     return changes

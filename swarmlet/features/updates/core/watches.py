@@ -10,6 +10,7 @@ from zlib import crc32
 
 from swarmlet._util.backoff import Backoff
 from swarmlet.features.images.catalog.queries import find_image, is_loaded
+from swarmlet.features.updates.core.channels import find_deciding_channel, is_pre_release
 from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.image_versions import choose_updates, list_newer_versions, parse_tag
@@ -17,6 +18,7 @@ from swarmlet.model.images import is_pushed
 from swarmlet.model.objects import Service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.updates import REPOSITORY_WATCHES, RepositoryWatch, TagSighting
+from swarmlet.node.registries.short_names import parse_remote_name
 
 HOUR_S = 3600.0
 DAY_S = 24 * HOUR_S
@@ -42,12 +44,22 @@ class Usage(NamedTuple):
 
 
 def find_upstream_image(state: ClusterState, service: Service) -> ImageReference | None:
-    """Return a service's pinned image if it has a tag in an upstream registry."""
-    image = ImageReference.parse(service.spec.template.image)
+    """Return a service's pinned image if it has a tag in an upstream registry. No other name is sent to a registry."""
+    image = parse_remote_name(service.spec.template.image)
     if image is None or not (image.registry and image.tag and image.digest) or is_pushed(image.repository):
         return None
+    if has_loaded_tag(state, image):
+        return None
+    # The name of an image that was built with Docker may belong to a stranger in the registry.
     manifest = find_image(state, image)
-    return None if manifest and is_loaded(state, manifest) else image
+    is_of_unknown_origin = manifest is not None and not manifest.pulled_digests and is_loaded(state, manifest)
+    return None if is_of_unknown_origin else image
+
+
+def has_loaded_tag(state: ClusterState, image: ImageReference) -> bool:
+    """Return whether an archive has set an image's tag, which then overrides the registry's in every deploy."""
+    stored = state.image_tags.get(image.repository, {}).get(image.effective_tag)
+    return stored is not None and stored.value.is_loaded
 
 
 def list_usages(state: ClusterState) -> dict[str, Usage]:
@@ -100,15 +112,20 @@ def select_tags(watch: RepositoryWatch, usage: Usage, listed_tags: Collection[st
     earlier_tags = [sighting.tag for sighting in watch.sightings if sighting.tag in listed_tags]
     tags = set(usage.tags)
     for tag in usage.tags:
+        tags.update(choose_updates(tag, listed_tags).values())
+        # The newest versions may be pre-releases, which must not hide the releases before them.
+        channel = find_deciding_channel(watch.channels, tag, watch.checked_at)
+        remaining_tags = {listed_tag for listed_tag in listed_tags if not is_pre_release(listed_tag, channel)}
         # A sibling may lack the newest versions, so some before them are needed too.
-        remaining_tags = set(listed_tags)
         for _ in range(SIBLING_VERSIONS_MAX if usage.has_sibling else 1):
             newest_tags = set(choose_updates(tag, remaining_tags).values())
             tags |= newest_tags
             remaining_tags -= newest_tags
         if current := parse_tag(tag):
             earlier_versions = list_newer_versions(current, earlier_tags)
+            releases = [version for version in earlier_versions if not is_pre_release(version.tag, channel)]
             tags.update(version.tag for version in earlier_versions[-EARLIER_VERSIONS_MAX:])
+            tags.update(version.tag for version in releases[-EARLIER_VERSIONS_MAX:])
     return tags
 
 
@@ -118,6 +135,7 @@ def record_check(
     """Return the watch after a successful check.
 
     Args:
+        watch: The earlier watch, with the channels that this check has found.
         digests: The digest of each tag to remember.
         request_count: How many requests the check has sent.
     """
@@ -136,6 +154,7 @@ def record_check(
         repository=watch.repository,
         followed_tags=tuple(sorted(usage.tags)),
         sightings=tuple(sightings),
+        channels=watch.channels,
         checked_at=began_at,
         next_check_at=began_at + interval_s,
     )
