@@ -9,12 +9,16 @@ from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.features.deployments.undo.restores import build_restore_start, plan_point_restore
 from swarmlet.features.deployments.undo.timeline import RestorePoint, Selector, list_restore_points
 from swarmlet.features.deployments.undo.traffic import Examination
+from swarmlet.features.images.catalog.changes import build_manifest_record
+from swarmlet.features.images.catalog.queries import images_in_use
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.losses import list_retained_losses
 from swarmlet.features.volumes.snapshots.lifetimes import CollectionFacts, select_expired
 from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.deployments import SAVED_DATA, DeploymentStatus, RestorePointKind, Risk, RiskKind
 from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.images import ImageManifest
+from swarmlet.model.objects import TEMPLATES
 from swarmlet.model.observed import Liveness
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, SharedMiddleware
@@ -136,6 +140,24 @@ def test_update_is_restored_by_its_number_months_after_it_has_left_the_history(
 
     assert numbers == [3 + ACTIVATED_KEPT_MAX, 2]
     assert (cluster.statuses()[-1], cluster.images()) == ("healthy", {"app:1", "postgres:17"})
+
+
+def test_release_keeps_its_image_and_its_template_until_its_snapshot_is_gone(cluster: RestoringCluster) -> None:
+    """A secret's value stays for as long as a stored template mounts it."""
+    digest = "sha256:" + "1" * 64
+    manifest = ImageManifest(repository="app", digest=digest, media_type="image", size_bytes=1, created_at=0)
+    assert cluster.commit(build_manifest_record(cluster.state, manifest, ["1"]))
+    for version in range(2, 4 + ACTIVATED_KEPT_MAX):
+        cluster.ship(*release(str(version)))
+
+    def find_remains() -> tuple[bool, bool]:
+        cluster.run(5)
+        images = {stored.value.image for stored in cluster.state.tables[TEMPLATES].objects.values()}
+        return ("app", digest) in images_in_use(cluster.state), "app:1" in images
+
+    assert find_remains() == (True, True)
+    cluster.snapshots.clear()
+    assert find_remains() == (False, False)
 
 
 def test_records_go_with_the_snapshots_and_the_volumes(cluster: RestoringCluster) -> None:
