@@ -97,6 +97,7 @@ REVIEWED = {
     "raft": (Notification, CERTIFIED),
     "raft.positions": (Rpc, MEMBER),
     "rehearsals.cpu-use": (Rpc, VOTER),
+    "rehearsals.find-copies": (StreamRpc, VOTER),
     "rehearsals.profile": (StreamRpc, VOTER),
     "rehearsals.watch-locks": (StreamRpc, VOTER),
     "secrets.command": (Rpc, MEMBER),

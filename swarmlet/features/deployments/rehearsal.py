@@ -43,6 +43,7 @@ from swarmlet.features.rehearsals.core.shape import classify_data_change
 from swarmlet.features.rehearsals.core.verdicts import Evidence, RollbackResult
 from swarmlet.features.rehearsals.outbound import count_blocked_attempts
 from swarmlet.features.rehearsals.profiler import LockWatch, Profiler
+from swarmlet.features.rehearsals.release_files import ReleaseFileFinder
 from swarmlet.features.rehearsals.replay import collect_requests, replay
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment, DeploymentStatus, RiskKind
@@ -278,6 +279,9 @@ class _Rehearsal:
         await self._log("comparing the requests and the data")
         failure = await self._compare_requests(baseline, responses)
         after = await self._measure(baseline.first)
+        after = await self._agent.get(ReleaseFileFinder).mark(
+            self._clone.record, self._clone.label_volumes(), baseline.specs, baseline.first, baseline.second, after
+        )
         evidence.data = await asyncio.to_thread(comparison.compare_data, baseline.first, baseline.second, after)
         # This must hold even if a later step meets an obstacle, and a person then approves the deployment.
         if evidence.data.incompatibilities:

@@ -21,7 +21,9 @@ from swarmlet._util.limited_process import LimitedProcess, ProcessLimits
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images.catalog.queries import find_manifest
 from swarmlet.model.image_facts import ImageFacts
+from swarmlet.model.images import ImageManifest
 from swarmlet.model.spec import parse_declared_health_check
+from swarmlet.node.registries.errors import ImageNotFound
 
 if TYPE_CHECKING:
     from swarmlet.features.images.services import ImageServices
@@ -49,12 +51,9 @@ async def inspect_image(images: "ImageServices", name: str, *, needs_files: bool
     distributor = images.distributor
     try:
         async with asyncio.timeout_at(deadline):
-            manifest = (await images.resolver.resolve(name)).manifest
+            manifest = await _resolve_one_platform(images, name)
             repository = manifest.repository
-            children = (find_manifest(distributor.calls.state, repository, child.digest) for child in manifest.children)
-            # For an index, the first recorded child is inspected. A manifest's first blob is its configuration.
-            recorded_children = filter(None, children)
-            config, *layers = next(recorded_children, manifest).blobs
+            config, *layers = manifest.blobs  # the first blob is the configuration
             content = await distributor.read_bytes(repository, config.digest, FILE_BYTES_MAX)
             facts = await asyncio.to_thread(_parse_config, content)
             if not needs_files and not facts.volumes:
@@ -65,9 +64,7 @@ async def inspect_image(images: "ImageServices", name: str, *, needs_files: bool
             if cache_key in cache:
                 return cache[cache_key]
 
-            for layer in layers:
-                await distributor.ensure(repository, layer.digest)
-            paths = [images.store.path_of(layer.digest) for layer in layers]
+            paths = await _fetch_layers_of(images, manifest)
             facts = await _PROCESS.call(repository, partial(read_layers, facts, paths))
             if not facts.problem:
                 cache[cache_key] = facts
@@ -78,6 +75,14 @@ async def inspect_image(images: "ImageServices", name: str, *, needs_files: bool
         return replace(facts, problem=str(error) or "reading it took too long: try again")
     except (ValueError, TypeError, AttributeError, RecursionError):
         return ImageFacts(problem="its configuration is missing or malformed")
+
+
+async def fetch_layers(images: "ImageServices", name: str) -> list[Path]:
+    """Bring a pinned image's layers to this node, and return their files. Raises `SwarmletError`."""
+    # A tag may have moved since the image was deployed.
+    if "@" not in name:
+        raise ImageNotFound("it is not pinned to a digest")
+    return await _fetch_layers_of(images, await _resolve_one_platform(images, name))
 
 
 def read_layers(facts: ImageFacts, layers: Sequence[Path]) -> ImageFacts:
@@ -107,6 +112,22 @@ def read_layers(facts: ImageFacts, layers: Sequence[Path]) -> ImageFacts:
     programs = frozenset(name for directory, name in map(split, files) if directory in PROGRAM_DIRECTORIES)
     missing_volumes = frozenset(facts.volumes).difference(files)
     return replace(facts, users=users, groups=groups, programs=programs, missing_volumes=missing_volumes)
+
+
+async def _resolve_one_platform(images: "ImageServices", name: str) -> ImageManifest:
+    """Return an image's manifest, or for an index its first recorded child."""
+    manifest = (await images.resolver.resolve(name)).manifest
+    state = images.distributor.calls.state
+    children = (find_manifest(state, manifest.repository, child.digest) for child in manifest.children)
+    recorded_children = filter(None, children)
+    return next(recorded_children, manifest)
+
+
+async def _fetch_layers_of(images: "ImageServices", manifest: ImageManifest) -> list[Path]:
+    layers = manifest.blobs[1:]  # the first blob is the configuration
+    for layer in layers:
+        await images.distributor.ensure(manifest.repository, layer.digest)
+    return [images.store.path_of(layer.digest) for layer in layers]
 
 
 def _parse_config(content: bytes) -> ImageFacts:

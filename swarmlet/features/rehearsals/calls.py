@@ -1,11 +1,11 @@
-"""The RPCs with which a voter measures the volumes of a clone on one node."""
+"""The RPCs with which a voter measures the volumes on one node."""
 
 from msgspec import Struct
 
 from swarmlet.cluster.transport import StreamRpc, TrustLevel
 from swarmlet.errors import SwarmletError
 from swarmlet.features.rehearsals.core.profiles import TableLock
-from swarmlet.features.rehearsals.disk.messages import VolumePlan
+from swarmlet.features.rehearsals.disk.messages import FindCopies, VolumePlan
 
 STALL_TIMEOUT_S = 60.0
 PROFILE_TIMEOUT_S = 1800.0
@@ -23,6 +23,14 @@ class ProfileRequest(Struct, frozen=True):
     revision: int
     """The caller's store revision. The handler catches up to it before it checks the request."""
     plans: tuple[VolumePlan, ...]
+
+
+class CopiesRequest(Struct, frozen=True):
+    """A request for the files of a volume that have certain contents. It is answered like a `ProfileRequest`."""
+
+    revision: int
+    volume: str
+    query: FindCopies
 
 
 class WatchRequest(Struct, frozen=True):
@@ -45,6 +53,7 @@ class LockReport(Struct, frozen=True):
 
 
 PROFILE = StreamRpc("rehearsals.profile", ProfileRequest, bytes, TrustLevel.VOTER, STALL_TIMEOUT_S)
+FIND_COPIES = StreamRpc("rehearsals.find-copies", CopiesRequest, bytes, TrustLevel.VOTER, STALL_TIMEOUT_S)
 WATCH_LOCKS = StreamRpc("rehearsals.watch-locks", WatchRequest, LockReport, TrustLevel.VOTER, STALL_TIMEOUT_S)
 
 
@@ -67,5 +76,9 @@ class LineBuffer:
 
 def describe_failure(outcome: str, error: Exception) -> str:
     """Return the sentences for a measurement that has failed as a whole."""
-    cause = "it took too long" if isinstance(error, TimeoutError) else str(error)
-    return f"{outcome} ({cause}). See 'swarmlet status', and rehearse again."
+    return f"{outcome} ({describe_cause(error)}). See 'swarmlet status', and rehearse again."
+
+
+def describe_cause(error: Exception) -> str:
+    """Return the clause that says why a measurement has failed."""
+    return "it took too long" if isinstance(error, TimeoutError) else str(error)

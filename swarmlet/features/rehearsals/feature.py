@@ -29,6 +29,7 @@ REHEARSALS = Feature(
         "mirroring",
         "outbound",
         "profiler",
+        "release_files",
         "replay",
     ),
 )

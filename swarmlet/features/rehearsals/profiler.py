@@ -1,11 +1,11 @@
 """A voter's measurement of a clone's data, on whichever nodes its volumes are.
 
-A failure is never raised. It becomes one of the result's errors, and then the rest of that result may be incomplete.
+A failed measurement is never raised. It becomes one of the result's errors, and the rest may then be incomplete.
 """
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 
@@ -23,8 +23,8 @@ from swarmlet.features.images.catalog.health import is_bundle_lost
 from swarmlet.features.rehearsals import calls
 from swarmlet.features.rehearsals.calls import LockReport, MeasurementFailed, WatchRequest, describe_failure
 from swarmlet.features.rehearsals.core.parts import join_parts
-from swarmlet.features.rehearsals.core.profiles import Engine, TableLock, VolumeProfile
-from swarmlet.features.rehearsals.disk.messages import VolumePlan, plan_volume
+from swarmlet.features.rehearsals.core.profiles import Engine, FileProfile, TableLock, VolumeProfile
+from swarmlet.features.rehearsals.disk.messages import FindCopies, VolumePlan, plan_volume
 from swarmlet.model.bundles import DIRECTORY, BundleIndex
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.secrets import SECRET_VALUES
@@ -76,6 +76,24 @@ class Profiler:
             profiles += node_profiles
         return sorted(profiles, key=lambda profile: profile.volume)
 
+    async def find_copies(self, volume: Volume, query: FindCopies) -> list[FileProfile]:
+        """Return the files of any volume that have certain contents.
+
+        Like a profile, a search of the whole volume leaves out the files that a deploy has delivered.
+
+        Raises:
+            SwarmletError: If they cannot all be listed, as on a node that lacks the RPC.
+            TimeoutError: If that takes too long.
+        """
+        request = calls.CopiesRequest(self._consensus.replica.state.revision, volume.name, query)
+        async with asyncio.timeout(calls.PROFILE_TIMEOUT_S):
+            delivered = await self._list_delivered_files(volume) if query.paths is None else {}
+            stream = self._network.stream(volume.node, calls.FIND_COPIES, request)
+            (profile,) = await _receive_profiles(stream, [volume.name])
+        if profile.file_divisor > 1:
+            raise MeasurementFailed("too many of its files are copies")
+        return [file for file in profile.files if file.path not in delivered]
+
     @asynccontextmanager
     async def watch_locks(self, stack: StackName, profiles: Sequence[VolumeProfile]) -> AsyncIterator[LockWatch]:
         """Watch the locks in the databases of a clone's profiles during a block."""
@@ -125,21 +143,9 @@ class Profiler:
 
     async def _fetch_profiles(self, node: NodeId, plans: Sequence[VolumePlan]) -> list[VolumeProfile]:
         request = calls.ProfileRequest(self._consensus.replica.state.revision, tuple(plans))
-        parts = defaultdict[str, list[VolumeProfile]](list)
-        buffer = calls.LineBuffer()
-        size_bytes = 0
-        async with aclosing(self._network.stream(node, calls.PROFILE, request)) as chunks:
-            async for chunk in chunks:
-                size_bytes += len(chunk)
-                if size_bytes > calls.PROFILE_BYTES_MAX:
-                    raise MeasurementFailed("the profiles of its node's volumes are too large")
-                for line in buffer.feed(chunk):
-                    part = json.decode(line, type=VolumeProfile)
-                    parts[part.volume].append(part)
-                    await asyncio.sleep(0)  # buffered chunks arrive without a pause for the event loop
-        if parts.keys() != {plan.volume for plan in plans}:
-            raise MeasurementFailed("its node gave an incomplete answer")
-        return [await asyncio.to_thread(join_parts, plan.volume, parts[plan.volume]) for plan in plans]
+        return await _receive_profiles(
+            self._network.stream(node, calls.PROFILE, request), [plan.volume for plan in plans]
+        )
 
     async def _list_delivered_files(self, volume: Volume) -> dict[str, str]:
         """Return the signatures of the files in the last version of a project's directory that a volume received."""
@@ -156,6 +162,25 @@ class Profiler:
             if entry.signature != DIRECTORY and not is_data:
                 signatures[entry.path] = entry.signature
         return signatures
+
+
+async def _receive_profiles(stream: AsyncGenerator[bytes, None], volumes: Sequence[str]) -> list[VolumeProfile]:
+    """Join the parts that a node sends into one profile for each volume."""
+    parts = defaultdict[str, list[VolumeProfile]](list)
+    buffer = calls.LineBuffer()
+    size_bytes = 0
+    async with aclosing(stream) as chunks:
+        async for chunk in chunks:
+            size_bytes += len(chunk)
+            if size_bytes > calls.PROFILE_BYTES_MAX:
+                raise MeasurementFailed("the profiles of its node's volumes are too large")
+            for line in buffer.feed(chunk):
+                part = json.decode(line, type=VolumeProfile)
+                parts[part.volume].append(part)
+                await asyncio.sleep(0)  # buffered chunks arrive without a pause for the event loop
+    if parts.keys() != set(volumes):
+        raise MeasurementFailed("its node gave an incomplete answer")
+    return [await asyncio.to_thread(join_parts, volume, parts[volume]) for volume in volumes]
 
 
 class _RemoteWatch:

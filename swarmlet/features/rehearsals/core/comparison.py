@@ -13,8 +13,16 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.features.rehearsals.core.differences import Difference, format_count
-from swarmlet.features.rehearsals.core.files import FileId, compare_files, index_files, list_written_files
-from swarmlet.features.rehearsals.core.profiles import DatabaseProfile, TableLock, VolumeProfile
+from swarmlet.features.rehearsals.core.files import (
+    NO_RELEASE_FILES,
+    FileId,
+    ReleaseFiles,
+    compare_files,
+    index_files,
+    list_changed_files,
+    list_written_files,
+)
+from swarmlet.features.rehearsals.core.profiles import DatabaseProfile, FileProfile, TableLock, VolumeProfile
 from swarmlet.features.rehearsals.core.rows import Table
 from swarmlet.features.rehearsals.core.tables import compare_tables, list_changed_tables
 from swarmlet.model.quantities import format_duration, format_name_list, format_size
@@ -34,6 +42,8 @@ class Measurement(NamedTuple):
     """When they were complete, in seconds on any one clock."""
     volumes: Mapping[str, VolumeProfile]
     """By the volume's name in the report."""
+    release_files: ReleaseFiles = NO_RELEASE_FILES
+    """The files that have changed since the first measurement but are no data, once `ReleaseFileFinder` has looked."""
 
     @property
     def databases(self) -> dict[tuple[str, str], DatabaseProfile]:
@@ -92,7 +102,8 @@ def compare_data(
     live_files = list_written_files(first.volumes, second.volumes)
 
     def compare(tables: Mapping[str, Table], measurement: Measurement) -> list[Difference]:
-        return [*compare_tables(first_tables, tables), *compare_files(first.volumes, measurement.volumes, live_files)]
+        file_differences = compare_files(first.volumes, measurement.volumes, live_files, measurement.release_files)
+        return [*compare_tables(first_tables, tables), *file_differences]
 
     noise = set(compare(second_tables, second))
     # A control that lacks a volume would seem to have deleted all of its files.
@@ -104,7 +115,7 @@ def compare_data(
     ignored_subjects = set()
     may_have_noise = False
     for difference in compare(after_tables, after):
-        if difference in noise or any(map(difference.is_within, noise)):
+        if _is_noise(difference, noise):
             if difference.kind is not FindingKind.NOTE:
                 ignored_subjects.add(difference.subject)
             continue
@@ -116,11 +127,31 @@ def compare_data(
     findings += _find_growth(second, after)
 
     not_checked = [*_describe_sampling(first_tables, after_tables), *_describe_file_limits(first, live_files)]
+    not_checked += after.release_files.not_checked
     if first_tables:
         not_checked.append("sequences, triggers, views and grants")
     if ignored_subjects:
         not_checked.append(f"changes to {format_names(sorted(ignored_subjects))} that the current release makes too")
     return DataComparison(findings, incompatibilities, list(_describe_coverage(first)), not_checked, may_have_noise)
+
+
+def list_suspect_files(first: Measurement, second: Measurement, after: Measurement) -> dict[str, list[FileProfile]]:
+    """Return, for each volume whose files raise a risk, the changed files that may have come from the old image."""
+    live_files = list_written_files(first.volumes, second.volumes)
+    noise = set(compare_files(first.volumes, second.volumes, live_files))
+    files_by_label: dict[str, list[FileProfile]] = {}
+    for difference in compare_files(first.volumes, after.volumes, live_files):
+        if difference.kind is not FindingKind.NOTE and not _is_noise(difference, noise):
+            files_by_label[difference.volume] = []
+    if not files_by_label:
+        return {}
+
+    # A file that the current release edits is data, even if it began as a copy from the image.
+    edited_files = list_changed_files(first.volumes, second.volumes)
+    for id_, file in list_changed_files(first.volumes, after.volumes).items():
+        if id_.volume in files_by_label and id_ not in edited_files:
+            files_by_label[id_.volume].append(file)
+    return files_by_label
 
 
 def list_new_writes(first: Measurement, second: Measurement, before: Measurement, after: Measurement) -> list[str]:
@@ -179,6 +210,10 @@ def judge_locks(before: Measurement, usual_locks: Sequence[TableLock], locks: Se
 def format_names(names: Sequence[str]) -> str:
     """Join the first few names, and count the others."""
     return format_name_list(names, NAMES_SHOWN_MAX)
+
+
+def _is_noise(difference: Difference, noise: Collection[Difference]) -> bool:
+    return difference in noise or any(map(difference.is_within, noise))
 
 
 def _get_directory(file: FileId) -> FileId:

@@ -23,6 +23,8 @@ class Difference(Struct, frozen=True):
     """For lost rows: the buckets of keys that have fewer rows now. They also cover the rows outside the sample."""
     added_row_count: int = 0
     """For lost rows: how many others are new. Each may have kept one bucket from shrinking."""
+    volume: str = ""
+    """For files: their volume, by its name in the report."""
 
     def is_within(self, other: "Difference") -> bool:
         """Return whether another difference has done at least the same to the same rows or files."""

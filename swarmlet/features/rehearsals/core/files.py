@@ -1,4 +1,8 @@
-"""Compare the files of a stack's volumes before and after. A file is lost if its content is nowhere any more."""
+"""Compare the files of a stack's volumes before and after.
+
+A file is lost if its content is nowhere any more. The old image counts as such a place, since some images copy their
+code into a volume.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
@@ -19,6 +23,20 @@ class FileId(NamedTuple):
     path: str
 
 
+class ReleaseFiles(NamedTuple):
+    """The files that a release has changed on its volumes, but that are copies from its images and so are no data."""
+
+    replaced: frozenset[FileId] = frozenset()
+    """The listed files that had the content of a file in the old image, and are gone or have another content."""
+    decreases: Mapping[str, int] = {}
+    """For a volume with too many files to list: by how many the copies of the images' files have become fewer."""
+    not_checked: tuple[str, ...] = ()
+    """The images and volumes that could not be read, so that their files count as data."""
+
+
+NO_RELEASE_FILES = ReleaseFiles()
+
+
 class _Fate(NamedTuple):
     kind: FindingKind
     verb: str
@@ -26,12 +44,16 @@ class _Fate(NamedTuple):
 
 
 def compare_files(
-    before: Mapping[str, VolumeProfile], after: Mapping[str, VolumeProfile], live_files: Collection[FileId]
+    before: Mapping[str, VolumeProfile],
+    after: Mapping[str, VolumeProfile],
+    live_files: Collection[FileId],
+    release_files: ReleaseFiles = NO_RELEASE_FILES,
 ) -> Iterator[Difference]:
     """Yield the differences of each top-level directory, so that a cache's churn hides no loss beside it.
 
     Args:
         live_files: The files that the current release writes to, so that another content is no finding.
+        release_files: The files that are no data, so that their loss is only noted.
     """
     old_files = index_files(before)
     new_files = index_files(after)
@@ -41,15 +63,12 @@ def compare_files(
     arrived_digests = Counter(file.digest for file in arrivals)
     added_sizes_by_head = {file.head_digest: file.size_bytes for id_, file in new_files.items() if id_ not in old_files}
 
-    groups = defaultdict[tuple[str, _Fate], list[FileProfile]](list)
-    for id_, old in old_files.items():
+    groups = defaultdict[tuple[str, str, _Fate], list[FileProfile]](list)
+    for id_, old in list_changed_files(before, after).items():
+        if id_ in release_files.replaced:
+            continue
         new = new_files.get(id_)
-        if not old.size_bytes or _has_same_content(old, new):
-            continue
-        # A volume's sample is chosen by content, so an edited file may leave it. It also thins as the volume grows.
-        divisor = after[id_.volume].file_divisor if id_.volume in after else 1
-        if int.from_bytes(old.digest) % divisor:
-            continue
+        divisor = _get_divisor(after, id_.volume)
         is_live = id_ in live_files
         # A log that is rotated has usually grown since it was measured.
         is_rotated = is_live and added_sizes_by_head.get(old.head_digest, 0) >= old.size_bytes
@@ -63,17 +82,42 @@ def compare_files(
             fate = _judge_rewrite(old, new, is_live=is_live, is_duplicate=arrived_digests[new.digest] > 1)
         directory, separator, _ = id_.path.partition("/")
         subject = f"{id_.volume}/{directory}/" if separator else f"{id_.volume}/"
-        groups[subject, fate].append(old)
+        groups[id_.volume, subject, fate].append(old)
 
-    for (subject, fate), files in groups.items():
+    for (label, subject, fate), files in groups.items():
         size = format_size(sum(file.size_bytes for file in files))
         example = min(file.path for file in files)
         amount = f"1 file, {example}" if len(files) == 1 else f"{len(files):,} files, such as {example}"
         is_removal = fate.kind is FindingKind.LOSES_DATA or fate.has_shrunk
         paths = frozenset(file.path for file in files)
         change = f"{fate.verb}: {amount} ({size})"
-        yield Difference(fate.kind, subject, change, len(files), is_removal=is_removal, items=paths)
-    yield from _compare_counts(before, after)
+        yield Difference(fate.kind, subject, change, len(files), is_removal=is_removal, items=paths, volume=label)
+    yield from _note_replaced_files(after, release_files.replaced)
+    yield from _compare_counts(before, after, release_files.decreases)
+
+
+def list_changed_files(
+    before: Mapping[str, VolumeProfile], after: Mapping[str, VolumeProfile]
+) -> dict[FileId, FileProfile]:
+    """Return the earlier profiles of the files whose content is no longer at their path. An empty file has none."""
+    new_files = index_files(after)
+    changed_files = {}
+    for id_, old in index_files(before).items():
+        # A volume's sample is chosen by content, so an edited file may leave it. It also thins as the volume grows.
+        is_sampled = int.from_bytes(old.digest) % _get_divisor(after, id_.volume) == 0
+        if old.size_bytes and is_sampled and not _has_same_content(old, new_files.get(id_)):
+            changed_files[id_] = old
+    return changed_files
+
+
+def count_unlisted_losses(before: Mapping[str, VolumeProfile], after: Mapping[str, VolumeProfile]) -> dict[str, int]:
+    """Return how many fewer files each volume has now that has too many to list."""
+    lost_counts = {}
+    for label, old in before.items():
+        lost_count = old.file_count - (after[label].file_count if label in after else 0)
+        if old.file_divisor > 1 and lost_count > 0:
+            lost_counts[label] = lost_count
+    return lost_counts
 
 
 def index_files(volumes: Mapping[str, VolumeProfile]) -> dict[FileId, FileProfile]:
@@ -89,6 +133,10 @@ def list_written_files(before: Mapping[str, VolumeProfile], after: Mapping[str, 
     """Return the files that are new or were written to, even if with the same content."""
     old_files = index_files(before)
     return {id_ for id_, file in index_files(after).items() if old_files.get(id_) != file}
+
+
+def _get_divisor(volumes: Mapping[str, VolumeProfile], label: str) -> int:
+    return volumes[label].file_divisor if label in volumes else 1
 
 
 def _has_same_content(first: FileProfile | None, second: FileProfile | None) -> bool:
@@ -117,10 +165,27 @@ def _judge_rewrite(old: FileProfile, new: FileProfile, *, is_live: bool, is_dupl
     return _Fate(FindingKind.CHANGES_DATA, "rewritten")
 
 
-def _compare_counts(before: Mapping[str, VolumeProfile], after: Mapping[str, VolumeProfile]) -> Iterator[Difference]:
+def _note_replaced_files(after: Mapping[str, VolumeProfile], replaced: Collection[FileId]) -> Iterator[Difference]:
+    """Yield a note for each volume with replaced files of the old image. It has no amount, so no noise can hide it."""
+    counts = Counter(file.volume for file in replaced)
+    for label, count in sorted(counts.items()):
+        bound = "at least " if _get_divisor(after, label) > 1 else ""
+        yield Difference(
+            FindingKind.NOTE, f"{label}/", f"{bound}{format_count(count, 'file')} of the old image replaced"
+        )
+
+
+def _compare_counts(
+    before: Mapping[str, VolumeProfile], after: Mapping[str, VolumeProfile], decreases: Mapping[str, int]
+) -> Iterator[Difference]:
     """Yield a difference for each volume that has too many files to list, and has fewer now."""
-    for label, old in before.items():
-        lost_count = old.file_count - (after[label].file_count if label in after else 0)
-        if old.file_divisor > 1 and lost_count > 0:
-            change = f"deleted: at least {lost_count:,} of {format_count(old.file_count, 'file')}"
-            yield Difference(FindingKind.LOSES_DATA, label, change, lost_count, is_removal=True)
+    for label, total_count in count_unlisted_losses(before, after).items():
+        release_count = decreases.get(label, 0)
+        if release_count > 0:
+            yield Difference(
+                FindingKind.NOTE, label, f"has {format_count(release_count, 'file')} fewer from its images"
+            )
+        lost_count = total_count - release_count
+        if lost_count > 0:
+            change = f"deleted: at least {lost_count:,} of {format_count(before[label].file_count, 'file')}"
+            yield Difference(FindingKind.LOSES_DATA, label, change, lost_count, is_removal=True, volume=label)

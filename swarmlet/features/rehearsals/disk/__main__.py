@@ -8,15 +8,17 @@ from pathlib import Path
 from msgspec import json
 
 from swarmlet.features.rehearsals.core.parts import split_profile
-from swarmlet.features.rehearsals.disk.messages import FindServers, ReadVolume, Request, WatchSqlite
+from swarmlet.features.rehearsals.disk.messages import FindCopies, FindServers, ReadVolume, Request, WatchSqlite
 from swarmlet.features.rehearsals.disk.server_files import find_data_directories
 from swarmlet.features.rehearsals.disk.sqlite_locks import watch_sqlite
-from swarmlet.features.rehearsals.disk.volume import profile_directory
+from swarmlet.features.rehearsals.disk.volume import find_copies, profile_directory
 from swarmlet.features.volumes.storage.helper.jail import DATA
 
 
 def _answer(root: Path, request: Request) -> Iterable[object]:
     match request:
+        case FindCopies():
+            return split_profile(find_copies(root, request))
         case FindServers():
             return [find_data_directories(root)]
         case ReadVolume():

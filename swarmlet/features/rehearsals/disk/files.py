@@ -5,9 +5,10 @@ A file's size alone decides which parts are hashed, so its digest is the same in
 
 import codecs
 import hashlib
+import io
 import os
 import stat
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from swarmlet.features.rehearsals.core.profiles import FILE_HEAD_BYTES, FileProfile
 from swarmlet.features.rehearsals.disk.tree import open_file
@@ -18,6 +19,7 @@ WHOLE_FILE_BYTES_MAX = 128 << 10
 PIECE_BYTES = 4096
 PIECE_COUNT = 4
 DIGEST_BYTES = 12
+READ_BYTES = 256 << 10
 
 
 class Content(NamedTuple):
@@ -39,7 +41,7 @@ class FileSample:
     def add(self, path: str, content: Content) -> None:
         """Count a file, and list it if its digest belongs to the sample."""
         status, pieces = content
-        digest = _hash(b"%d %d " % (stat.S_IFMT(status.st_mode), status.st_size) + pieces)
+        digest = _hash(_format_prefix(status.st_mode, status.st_size) + pieces)
         is_text = stat.S_ISREG(status.st_mode) and _is_text(pieces[:PIECE_BYTES])
         file = FileProfile(path, status.st_size, status.st_mtime_ns, digest, _hash(pieces[:FILE_HEAD_BYTES]), is_text)
         self.count += 1
@@ -78,6 +80,27 @@ def has_signature(path: str, content: Content, signature: str) -> bool:
         return False
     with open_file(path) as descriptor, os.fdopen(descriptor, "rb", closefd=False) as file:
         return signature == FILE + hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def hash_whole_content(mode: int, size_bytes: int, content: IO[bytes]) -> bytes:
+    """Hash all of a file, or a link's target. The result equals the profile's digest only if that covers all of it."""
+    digest = hashlib.sha256(_format_prefix(mode, size_bytes))
+    while chunk := content.read(READ_BYTES):
+        digest.update(chunk)
+    return digest.digest()[:DIGEST_BYTES]
+
+
+def hash_whole_file(path: str, content: Content) -> bytes:
+    """Return `hash_whole_content` of a file or a link, and read it again only if `content` has just pieces of it."""
+    status = content.status
+    if status.st_size <= WHOLE_FILE_BYTES_MAX:
+        return hash_whole_content(status.st_mode, status.st_size, io.BytesIO(content.pieces))
+    with open_file(path) as descriptor, os.fdopen(descriptor, "rb", closefd=False) as file:
+        return hash_whole_content(status.st_mode, status.st_size, file)
+
+
+def _format_prefix(mode: int, size_bytes: int) -> bytes:
+    return b"%d %d " % (stat.S_IFMT(mode), size_bytes)
 
 
 def _hash(content: bytes) -> bytes:

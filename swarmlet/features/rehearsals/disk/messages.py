@@ -46,13 +46,24 @@ class ReadVolume(Struct, frozen=True, tag=True):
     """The servers that mount the volume, and so may keep logs or tablespaces anywhere on it."""
 
 
+class FindCopies(Struct, frozen=True, tag=True):
+    """A request for the parts of a `VolumeProfile` that has only the files with one of some contents."""
+
+    digests: tuple[bytes, ...]
+    """The `hash_whole_content` of each."""
+    sizes: tuple[int, ...]
+    """Their sizes in bytes. No file of another size is read."""
+    paths: tuple[str, ...] | None = None
+    """The files to consider, as a profile names them. None means all."""
+
+
 class WatchSqlite(Struct, frozen=True, tag=True):
     """A request for the list of `TableLock` so far, again and again."""
 
     paths: tuple[str, ...]
 
 
-Request = FindServers | ReadVolume | WatchSqlite
+Request = FindCopies | FindServers | ReadVolume | WatchSqlite
 
 
 def plan_volume(earlier: VolumeProfile, delivered: Mapping[str, str]) -> VolumePlan:

@@ -1,12 +1,14 @@
 """The profile of everything on a volume that no database server holds."""
 
+import os
+import stat
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from swarmlet.features.rehearsals.core.profiles import VolumeProfile
-from swarmlet.features.rehearsals.disk.files import FileSample, has_signature, read_content
-from swarmlet.features.rehearsals.disk.messages import ReadVolume
+from swarmlet.features.rehearsals.disk.files import FileSample, has_signature, hash_whole_file, read_content
+from swarmlet.features.rehearsals.disk.messages import FindCopies, ReadVolume, VolumePlan
 from swarmlet.features.rehearsals.disk.server_files import identify_engine, is_server_directory, is_server_file
 from swarmlet.features.rehearsals.disk.sqlite import profile_databases
 from swarmlet.features.rehearsals.disk.tree import VANISHED, escape_path, unescape_path, walk
@@ -47,6 +49,28 @@ def profile_directory(root: Path, request: ReadVolume) -> VolumeProfile:
         are_files_sampled=sample.has_partial_digests,
         errors=tuple(sorted(failures.errors)),
     )
+
+
+def find_copies(root: Path, request: FindCopies) -> VolumeProfile:
+    """Profile the files below a directory whose whole content is one of the requested ones. Raises `OSError`."""
+    if request.paths is None:
+        relative_paths = _list_files(root, ReadVolume(VolumePlan("")))
+    else:
+        relative_paths = map(unescape_path, request.paths)
+    digests = set(request.digests)
+    sizes = set(request.sizes)
+    sample = FileSample(divisor=1)
+    for relative_path in relative_paths:
+        path = f"{root}/{relative_path}"
+        with suppress(*VANISHED):
+            status = os.lstat(path)
+            is_readable = stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)
+            if not is_readable or status.st_size not in sizes:
+                continue
+            content = read_content(path)
+            if hash_whole_file(path, content) in digests:
+                sample.add(escape_path(relative_path), content)
+    return VolumeProfile("", files=tuple(sample.files), file_count=sample.count, file_divisor=sample.divisor)
 
 
 def _list_files(root: Path, request: ReadVolume) -> Iterator[str]:

@@ -1,18 +1,25 @@
-"""The handlers of the RPCs that measure volumes. They serve only clones, since reading everything loads a database."""
+"""The handlers of the RPCs that measure volumes.
+
+They serve only clones, since reading everything loads a database. The exception is the search for copies, which opens
+no database, and reads only files of certain sizes.
+"""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 from msgspec import json
+from msgspec.structs import replace
 
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.rehearsals.calls import (
+    FIND_COPIES,
     PROFILE,
     WATCH_LOCKS,
+    CopiesRequest,
     LockReport,
     MeasurementFailed,
     ProfileRequest,
@@ -30,6 +37,8 @@ REPORT_INTERVAL_S = 0.25
 CHUNK_BYTES = 256 << 10
 QUEUED_CHUNKS_MAX = 4
 
+_Send = Callable[[VolumeProfile], Awaitable[None]]
+
 
 class MeasurementServer:
     """Serves the measurements of this node's volumes. Each ends when its caller leaves."""
@@ -38,27 +47,32 @@ class MeasurementServer:
         self._consensus = consensus
         self._access = access
         network.serve(PROFILE, self._profile)
+        network.serve(FIND_COPIES, self._find_copies)
         network.serve(WATCH_LOCKS, self._watch_locks)
 
     async def _profile(self, _voter: NodeId, request: ProfileRequest) -> AsyncGenerator[bytes, None]:
         await self._catch_up(request.revision)
         volumes = [self._require_volume(plan.volume) for plan in request.plans]
-        chunks = asyncio.Queue[bytes](QUEUED_CHUNKS_MAX)
 
-        async def send(part: VolumeProfile) -> None:
-            line = json.encode(part) + b"\n"
-            for start in range(0, len(line), CHUNK_BYTES):
-                await chunks.put(line[start : start + CHUNK_BYTES])
+        async def profile(send: _Send) -> None:
+            await ProfileRun(self._access, send).run(volumes, request.plans)
 
-        async with _running(ProfileRun(self._access, send).run(volumes, request.plans)) as task:
-            while not (task.done() and chunks.empty()):
-                try:
-                    async with asyncio.timeout(REPORT_INTERVAL_S):
-                        chunk = await chunks.get()
-                except TimeoutError:
-                    chunk = b""
+        async with aclosing(_stream_parts(profile)) as chunks:
+            async for chunk in chunks:
                 yield chunk
-            task.result()
+
+    async def _find_copies(self, _voter: NodeId, request: CopiesRequest) -> AsyncGenerator[bytes, None]:
+        await self._catch_up(request.revision)
+        volume = self._require_local_volume(request.volume)
+
+        async def find(send: _Send) -> None:
+            async with aclosing(self._access.inspect(volume, request.query, VolumeProfile)) as parts:
+                async for part in parts:
+                    await send(replace(part, volume=volume.name))
+
+        async with aclosing(_stream_parts(find)) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
     async def _watch_locks(self, _voter: NodeId, request: WatchRequest) -> AsyncGenerator[LockReport, None]:
         await self._catch_up(request.revision)
@@ -81,9 +95,33 @@ class MeasurementServer:
         stored = state.volumes.get(name)
         if stored is None or not state.is_copy(stored.value.stack):
             raise MeasurementFailed(f"{name} is not a volume of a clone")
-        if stored.value.node != self._consensus.node_id:
+        return self._require_local_volume(name)
+
+    def _require_local_volume(self, name: str) -> Volume:
+        stored = self._consensus.replica.state.volumes.get(name)
+        if stored is None or stored.value.node != self._consensus.node_id:
             raise MeasurementFailed(f"{name} has moved to another node")
         return stored.value
+
+
+async def _stream_parts(produce: Callable[[_Send], Coroutine[Any, Any, None]]) -> AsyncGenerator[bytes, None]:
+    """Yield the parts that a function sends, as lines of JSON in chunks, and empty chunks while it is silent."""
+    chunks = asyncio.Queue[bytes](QUEUED_CHUNKS_MAX)
+
+    async def send(part: VolumeProfile) -> None:
+        line = json.encode(part) + b"\n"
+        for start in range(0, len(line), CHUNK_BYTES):
+            await chunks.put(line[start : start + CHUNK_BYTES])
+
+    async with _running(produce(send)) as task:
+        while not (task.done() and chunks.empty()):
+            try:
+                async with asyncio.timeout(REPORT_INTERVAL_S):
+                    chunk = await chunks.get()
+            except TimeoutError:
+                chunk = b""
+            yield chunk
+        task.result()
 
 
 @asynccontextmanager
