@@ -13,7 +13,9 @@ from tests.system.test_rehearsal_outcomes import rehearse
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]
 START = """
-if ! cmp -s /usr/src/app/version /html/code/version; then rm -rf /html/code; cp -r /usr/src/app /html/code; fi
+for code in /anonymous/code /html/code; do
+  if ! cmp -s /usr/src/app/version $code/version; then rm -rf $code; cp -r /usr/src/app $code; fi
+done
 exec sleep 3600
 """
 
@@ -33,8 +35,8 @@ def test_replaced_code_is_no_loss_unless_it_was_edited(tmp_path: Path) -> None:
         follower = next(agent for agent in lab.agents if agent is not lab.leader())
 
         def describe(version: int) -> dict[str, Any]:
-            web = {"image": f"docker.io/acme/cloud:{version}", "volumes": ["data:/html"], "stop_grace_period": "0s"}
-            return {"web": {**web, "deploy": only_on(follower)}}
+            web = {"image": f"docker.io/acme/cloud:{version}", "volumes": ["data:/html", "/anonymous"]}
+            return {"web": {**web, "stop_grace_period": "0s", "deploy": only_on(follower)}}
 
         stack.deploy(describe(1), data={})
         stack.shell("web", "test -f /html/code/version; echo Dear Bob > /html/letter")
@@ -44,6 +46,6 @@ def test_replaced_code_is_no_loss_unless_it_was_edited(tmp_path: Path) -> None:
         edited = rehearse(stack, describe(2))
 
     assert untouched["outcome"] == "passed"
-    assert [finding["change"] for finding in untouched["findings"]] == ["3 files of the old image replaced"]
+    assert [finding["change"] for finding in untouched["findings"]] == ["3 files of the old image replaced"] * 2
     assert edited["risks"] == ["loses-data"]
     assert edited["findings"][0]["change"].startswith("deleted: 1 file, code/bundle-1.js")
