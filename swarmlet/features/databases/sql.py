@@ -91,6 +91,13 @@ class ConstraintRow(NamedTuple):
     """This row's part of the definition."""
 
 
+class IndexRow(NamedTuple):
+    """The result of checking an index against its table."""
+
+    name: str
+    verdict: Literal["intact", "damaged", "unchecked"]
+
+
 class Catalog(NamedTuple):
     """The definitions in one database."""
 
@@ -119,6 +126,9 @@ class Dialect(Protocol):
 
     async def open_database(self, client: Client, database: str) -> Catalog:
         """Begin to read a snapshot of a database, and return its catalog."""
+
+    async def check_indexes(self, client: Client, timeout_s: float) -> list[IndexRow] | None:
+        """Check the indexes of the open database, after its tables have been read. None if the engine cannot."""
 
     def build_statement(self, select: str) -> str:
         """Return the statement that prints a query's rows."""

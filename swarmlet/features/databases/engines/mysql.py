@@ -249,6 +249,9 @@ class MysqlDialect:
         constraints += await client.compute(partial(_list_checked_columns, constraints))
         return Catalog(tables, columns, constraints)
 
+    async def check_indexes(self, client: Client, timeout_s: float) -> None:
+        """Check nothing, because CHECK TABLE can block writes and mark an index as unusable."""
+
     def build_statement(self, select: str) -> str:
         """Return the statement that prints a query's rows."""
         return f"{select};"

@@ -22,6 +22,7 @@ from swarmlet.features.rehearsals.core.files import (
     list_changed_files,
     list_written_files,
 )
+from swarmlet.features.rehearsals.core.indexes import compare_indexes
 from swarmlet.features.rehearsals.core.profiles import DatabaseProfile, FileProfile, TableLock, VolumeProfile
 from swarmlet.features.rehearsals.core.rows import Table
 from swarmlet.features.rehearsals.core.tables import compare_tables, list_changed_tables
@@ -125,9 +126,12 @@ def compare_data(
         if difference.breaks_old_code:
             incompatibilities.append(finding)
     findings += _find_growth(second, after)
+    indexes = compare_indexes(second.databases, after.databases)
+    findings += indexes.findings
 
     not_checked = [*_describe_sampling(first_tables, after_tables), *_describe_file_limits(first, live_files)]
     not_checked += after.release_files.not_checked
+    not_checked += indexes.not_checked
     if first_tables:
         not_checked.append("sequences, triggers, views and grants")
     if ignored_subjects:

@@ -15,7 +15,7 @@ def split_profile(profile: VolumeProfile) -> Iterator[VolumeProfile]:
     for database in profile.databases:
         yield VolumeProfile(profile.volume, databases=(replace(database, tables=()),))
         for table in database.tables:
-            yield VolumeProfile(profile.volume, databases=(replace(database, tables=(table,)),))
+            yield VolumeProfile(profile.volume, databases=(replace(database, tables=(table,), indexes=None),))
     for start in range(0, len(profile.files), FILES_PER_PART):
         yield VolumeProfile(profile.volume, files=profile.files[start : start + FILES_PER_PART])
 
@@ -29,7 +29,7 @@ def join_parts(volume: str, parts: Iterable[VolumeProfile]) -> VolumeProfile:
         files += part.files
         for database in part.databases:
             if database.tables and databases:
-                databases[-1] = replace(database, tables=databases[-1].tables + database.tables)
+                databases[-1] = replace(databases[-1], tables=databases[-1].tables + database.tables)
             else:
                 databases.append(database)
         profile = replace(

@@ -99,6 +99,13 @@ class TableProfile(Struct, frozen=True):
     """Whether a limit has left out some of those rows, so that a row's absence proves nothing."""
 
 
+class IndexCheck(Struct, frozen=True):
+    """The result of checking a database's indexes against their tables. It names none that is intact."""
+
+    damaged: tuple[str, ...]
+    unchecked: tuple[str, ...]
+
+
 class DatabaseProfile(Struct, frozen=True):
     """One database of a server, or one SQLite file."""
 
@@ -107,6 +114,8 @@ class DatabaseProfile(Struct, frozen=True):
     """The name in its server, or the file's path in its volume."""
     size_bytes: int
     tables: tuple[TableProfile, ...]
+    indexes: IndexCheck | None = None
+    """None if the engine, or the version of its node, checks none."""
 
 
 class FileProfile(Struct, frozen=True, array_like=True, gc=False):

@@ -6,6 +6,7 @@ Names enter the queries only in quoted form, which is the reason for each `nosec
 """
 
 import asyncio
+import time
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -20,6 +21,7 @@ from swarmlet.features.rehearsals.core.profiles import (
     ColumnTotals,
     DatabaseProfile,
     Engine,
+    IndexCheck,
     SampleRow,
     TablePlan,
     TableProfile,
@@ -42,6 +44,8 @@ SAMPLE_BYTES_MAX = SAMPLE_BYTES_TARGET * 3 // 2
 """Samples are cut here. They exceed their target if tables are compressed, or have grown since they were planned."""
 TOTALS_COLUMNS_MAX = 400
 """The columns for one query. Each needs two of the 1,664 fields that PostgreSQL allows."""
+INDEX_CHECKS_S_MAX = 60.0
+"""The time for the indexes of all databases in one profile. The rest is reported as not checked."""
 
 Bucket = Annotated[int, Meta(ge=0, lt=KEY_BUCKET_COUNT)]
 Total = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
@@ -58,6 +62,7 @@ class ServerProfiler:
         self._table_count = 0
         self._totals_bytes = 0
         self._sample_bytes = 0
+        self._index_checks_s = 0.0
 
     async def profile(self) -> list[DatabaseProfile]:
         """Return the profiles of all databases, ordered by name."""
@@ -70,7 +75,8 @@ class ServerProfiler:
         for index, database in enumerate(databases):
             share_bytes = max(0, SAMPLE_BYTES_TARGET - self._sample_bytes) // (len(databases) - index)
             tables = await self._profile_database(database.name, share_bytes)
-            profiles.append(DatabaseProfile(self._engine, database.name, database.size_bytes, tables))
+            indexes = await self._check_indexes() if tables else None
+            profiles.append(DatabaseProfile(self._engine, database.name, database.size_bytes, tables, indexes))
         return sorted(profiles, key=lambda profile: profile.name)
 
     async def _profile_database(self, database: str, sample_bytes: int) -> tuple[TableProfile, ...]:
@@ -101,6 +107,16 @@ class ServerProfiler:
                 self._totals_bytes += table.size_bytes
             profiles.append(await self._profile_table(table, plan, buckets[table.name]))
         return tuple(sorted(profiles, key=lambda profile: profile.name))
+
+    async def _check_indexes(self) -> IndexCheck | None:
+        started_at = time.monotonic()
+        rows = await self._dialect.check_indexes(self._session, INDEX_CHECKS_S_MAX - self._index_checks_s)
+        self._index_checks_s += time.monotonic() - started_at
+        if rows is None:
+            return None
+        damaged = sorted(row.name for row in rows if row.verdict == "damaged")
+        unchecked = sorted(row.name for row in rows if row.verdict == "unchecked")
+        return IndexCheck(tuple(damaged), tuple(unchecked))
 
     async def _profile_table(self, table: Table, plan: TablePlan, bucket_counts: tuple[int, ...]) -> TableProfile:
         totals = await self._sum_columns(table) if plan.has_totals else {}

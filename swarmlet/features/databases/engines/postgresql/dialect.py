@@ -3,7 +3,17 @@
 from collections.abc import Sequence
 from urllib.parse import quote
 
-from swarmlet.features.databases.sql import Catalog, Client, ColumnRow, ConstraintRow, DatabaseRow, TableRow, ValueSql
+from swarmlet.features.databases.engines.postgresql import indexes
+from swarmlet.features.databases.sql import (
+    Catalog,
+    Client,
+    ColumnRow,
+    ConstraintRow,
+    DatabaseRow,
+    IndexRow,
+    TableRow,
+    ValueSql,
+)
 
 # The join skips the settings that a version lacks. SQL_ASCII databases may hold text that cannot be sent as UTF-8.
 # The planner expects as many buckets as keys, so it would sort the rows, and count them in one process.
@@ -86,6 +96,10 @@ class PostgresqlDialect:
         columns = await client.query(self.build_statement(WITH_TABLES + COLUMNS), ColumnRow)
         constraints = await client.query(self.build_statement(WITH_TABLES + CONSTRAINTS), ConstraintRow)
         return Catalog(tables, columns, constraints)
+
+    async def check_indexes(self, client: Client, timeout_s: float) -> list[IndexRow]:
+        """Check the indexes of the open database, after its tables have been read."""
+        return await indexes.check_indexes(client, timeout_s)
 
     def build_statement(self, select: str) -> str:
         """Return the statement that prints a query's rows."""
