@@ -78,7 +78,7 @@ AREAS = {
     "clones": "clones copy_limits rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_forms dashboard_proxy dashboard_races "
     "dashboard_restores dashboard_stacks dashboard_templates dashboard_updates",
-    "databases": "backup_matrix backup_protection conversions rehearsed_upgrades",
+    "databases": "backup_matrix backup_protection conversions rehearsed_upgrades sort_order",
     "deployments": "automatic_restore "
     "clones conversions dashboard_deployments deploy_snapshots deployments everyday_deploys "
     "interrupted_restores password_changes rehearsal risks undo",

@@ -65,6 +65,7 @@ _DATABASE_LIKE_NAMES = re.compile(
 )
 """Matches service and image names that suggest a database, including kinds that swarmlet has no tools for."""
 _DATA_DIRECTORIES = re.compile(r"/(var/lib|bitnami)/(postgres|pgsql|mysql|mariadb|redis|mongo|rabbitmq)|/data/db")
+_SHELL = re.compile(r"(.*/)?(a|ba|da|k|z)?sh")
 CLIENT_OPTIONS = ("-U", "--username", "-h", "--host", "-d", "--dbname")
 """Options of database clients whose value often looks like the server program, as in `psql -U postgres`."""
 
@@ -123,7 +124,8 @@ def may_start_server(template: TaskTemplate) -> bool:
 def list_command_arguments(template: TaskTemplate) -> list[str]:
     """Return the words of a decrypted template's command. The script of `sh -c` is split, but not expanded."""
     arguments = [*(template.entrypoint or ()), *(template.command or ())]
-    is_shell = bool(arguments) and arguments[0].endswith("sh")
+    # The shell may follow an entry point. The `-c` of a script such as docker-entrypoint.sh is the server's own option.
+    is_shell = any(_SHELL.fullmatch(argument) for argument in arguments[:2])
     script = ""
     if is_shell:
         # The script follows `-c`, which may be combined with other flags, as in `-ec`.

@@ -332,6 +332,7 @@ def a_reconciler(
         is_start_owed=lambda task: task.resumptions > 0,
         record_start=lambda _task: None,
         provide_template=lambda task: _return(task.template),
+        build_prelude=lambda _template, _image_environment: "",
         provide_probe=lambda _task, probe: _return(probe),
         provide_files=lambda _task: _return(""),
         redact=lambda text, task: redact_message(text, task, task.template, ()),

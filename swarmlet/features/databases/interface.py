@@ -4,7 +4,7 @@ No part has a default. An engine that lacks one says so with `Absent`, and gives
 run in the database's own container.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.features.databases.locks import LockProbe
@@ -130,6 +130,11 @@ class DatabaseEngine(NamedTuple):
     dump: Dump | Absent
     profiling: Profiling | Absent
     conversion: Conversion | Absent
+    build_guard: Callable[[Sequence[str], str, Mapping[str, str]], str] | Absent
+    """Returns the script that makes a server's files safe for its image before it starts, or "" for another program.
+
+    It takes the words of the container's command, the data directory that the service names, and the image's variables.
+    """
     data_directory: DataDirectory | Absent
     periodic_saves: PeriodicSaves | Absent
     has_unlogged_tables: bool

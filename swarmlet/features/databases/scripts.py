@@ -1,7 +1,9 @@
-"""The commands that run in a live server's container: any engine's start check or flush, and the examination."""
+"""The commands that run in a server's container: any engine's guard, start check or flush, and the examination."""
 
 import shlex
+from collections.abc import Sequence
 
+from swarmlet.features.databases.directories import find_declared_directory
 from swarmlet.features.databases.interface import Absent
 from swarmlet.features.databases.shell import CHECK_FUNCTIONS
 from swarmlet.features.databases.table import ENGINES
@@ -52,6 +54,27 @@ EXAMINE = _build_examination()
 
 Each finding is a line that begins with `volatile` or `writer`. They are complete only if a line `examined` follows.
 """
+
+
+def build_guard(template: TaskTemplate, image_environment: Sequence[str]) -> str:
+    """Return the script that must run before a container's command, or "" if it starts no server that needs one.
+
+    Args:
+        template: The decrypted template, with the image's entry point and command where it has none of its own.
+        image_environment: The image's `NAME=value` entries.
+    """
+    variables = {}
+    for entry in image_environment:
+        name, _, value = entry.partition("=")
+        variables[name] = value
+
+    words = list_command_arguments(template)
+    for kind, engine in ENGINES.items():
+        if isinstance(engine.build_guard, Absent):
+            continue
+        if script := engine.build_guard(words, find_declared_directory(template, kind), variables):
+            return script
+    return ""
 
 
 def build_argv(script: str, template: TaskTemplate) -> tuple[str, ...]:

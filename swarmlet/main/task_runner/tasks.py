@@ -17,6 +17,7 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.dataplane.service_ips.kernel import dns_server_ip
 from swarmlet.errors import SwarmletError
+from swarmlet.features.databases.scripts import build_guard
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
 from swarmlet.features.logs.component import LogsComponent
 from swarmlet.features.secrets.component import SecretsComponent
@@ -152,6 +153,7 @@ class TasksComponent(AgentComponent):
             is_start_owed=self._resumptions.is_start_owed,
             record_start=self._resumptions.record_start,
             provide_template=self._secrets.templates.decrypt_template,
+            build_prelude=build_guard,
             provide_probe=self._secrets.templates.decrypt_probe,
             provide_files=self._secrets.delivery.ensure_files,
             redact=self._secrets.redact,

@@ -222,6 +222,8 @@ class ImageDescription(Struct, frozen=True):
     """The targets of its VOLUME instructions."""
     environment: tuple[str, ...] = ()
     """Its `NAME=value` entries."""
+    entrypoint: tuple[str, ...] = ()
+    command: tuple[str, ...] = ()
 
 
 class ImageCache(Struct, frozen=True):

@@ -9,7 +9,7 @@ the state. Meanwhile the last status stays published, with the error as its mess
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from functools import partial
 from typing import Protocol, assert_never
@@ -42,6 +42,7 @@ from swarmlet.node.runtime.interface import (
     StagedPath,
     log_and_suppress_errors,
 )
+from swarmlet.node.runtime.preludes import add_prelude, resolve_command
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.health import ProbeVerdict
@@ -99,6 +100,8 @@ class TaskHooks(Struct, frozen=True):
     """Notes for later agents that a task's container has been started."""
     provide_template: Callable[[Task], Awaitable[TaskTemplate]]
     """Returns a task's template with its encrypted fields decrypted."""
+    build_prelude: Callable[[TaskTemplate, Sequence[str]], str]
+    """Returns the script to run before a template's resolved command, or "". It also takes the image's variables."""
     provide_probe: Callable[[Task, Probe], Awaitable[Probe]]
     """Returns a task's probe with its encrypted fields decrypted."""
     provide_files: Callable[[Task], Awaitable[str]]
@@ -491,12 +494,17 @@ class TaskRunner:
         environment = {name: expand_placeholders(value, task_variables) for name, value in template.environment.items()}
         hostname = expand_placeholders(template.options.hostname, task_variables)
         options = template.options.model_copy(update={"hostname": hostname})
+        template = template.model_copy(update={"image": image, "environment": environment, "options": options})
+
+        resolved_template = resolve_command(template, image_details)
+        if prelude := context.hooks.build_prelude(resolved_template, image_details.environment):
+            template = add_prelude(resolved_template, prelude)
 
         spec = ContainerSpec(
             task=task.id,
             service=task.service,
             name=f"swarmlet-{task.service}-{task.id}",
-            template=template.model_copy(update={"image": image, "environment": environment, "options": options}),
+            template=template,
             pod=_pod_name(task),
             environment=task_variables,
             image_check=image_check,

@@ -350,6 +350,7 @@ ENGINE = DatabaseEngine(
         means_shutdown=lambda _code: True,
     ),
     conversion=Absent("A newer server upgrades the files in place."),
+    build_guard=Absent("The server brings its own collations."),
     data_directory=DataDirectory("/var/lib/mysql", options=("--datadir",)),
     periodic_saves=Absent("It logs its commits."),
     has_unlogged_tables=False,

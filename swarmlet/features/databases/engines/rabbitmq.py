@@ -13,6 +13,7 @@ ENGINE = DatabaseEngine(
     dump=Absent("None is written. Its files are backed up, unless the volume has a hook."),
     profiling=Absent("It has no SQL. A rehearsal compares its files."),
     conversion=Absent("None is written. Upgrades are left to the server."),
+    build_guard=Absent("Its files do not depend on the image's libraries."),
     data_directory=Absent("Its settings are not read, so a change of its directory raises no risk."),
     periodic_saves=Absent("Its clients choose which messages it writes to disk."),
     has_unlogged_tables=False,

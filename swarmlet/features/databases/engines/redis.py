@@ -97,6 +97,7 @@ ENGINE = DatabaseEngine(
     dump=Absent("After a flush, its files are a dump."),
     profiling=Absent("It has no tables. A rehearsal compares its files."),
     conversion=Absent("A newer server reads the files of an older one."),
+    build_guard=Absent("Its files do not depend on the image's libraries."),
     data_directory=Absent("Its `dir` is not read from a template. The flush fails if that is not on a volume."),
     periodic_saves=PeriodicSaves(log_option="--appendonly yes", has_log=_has_append_only_file),
     has_unlogged_tables=False,

@@ -211,6 +211,7 @@ class ImageDetails(PodmanResponse):
     id: str = ""
     user: str = Field("", validation_alias=AliasPath("Config", "User"))
     entrypoint: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Entrypoint"))
+    command: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Cmd"))
     environment: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Env"), repr=False)
     volumes: Mapping[str, object] = Field({}, validation_alias=AliasPath("Config", "Volumes"))
     """Keyed by mount target."""

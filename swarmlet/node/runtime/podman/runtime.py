@@ -213,13 +213,19 @@ class PodmanRuntime:
         return await self.puller.pulled.remove_unused(needed, cleanup)
 
     async def describe_image(self, image: str) -> ImageDescription:
-        """Return the HEALTHCHECK, the volumes and the variables of a local image."""
+        """Return the HEALTHCHECK, the volumes, the variables and the command of a local image."""
         try:
             details = await self._engine.inspect_image(await self._image_names.resolve(image))
         except EngineRefused as refused:
             raise ImageUnavailable(image, str(refused)) from None
         health_check = images.parse_image_health_check(details)
-        return ImageDescription(health_check, tuple(details.volumes), tuple(details.environment))
+        return ImageDescription(
+            health_check=health_check,
+            volumes=tuple(details.volumes),
+            environment=tuple(details.environment),
+            entrypoint=tuple(details.entrypoint),
+            command=tuple(details.command),
+        )
 
     async def chown_to_user(self, directory: str, template: TaskTemplate) -> None:
         """Give a directory and all its files to the user that a container of the template runs as."""

@@ -25,6 +25,7 @@ from swarmlet.node.runtime.interface import (
     staged_paths_from_labels,
 )
 from swarmlet.node.runtime.podman.responses import ContainerInspection, ContainerRunState
+from swarmlet.node.runtime.preludes import remove_prelude
 
 EXIT_CODES = range(256)
 """Valid exit codes. The engine reports -1 for an exit that it did not see."""
@@ -116,7 +117,7 @@ def observation_from_inspection(
         address=addresses[0] if addresses else "",
         stop_signal=inspected.stop_signal,
         pod=inspected.pod,
-        command=inspected.command,
+        command=remove_prelude(inspected.command),
         environment=tuple(inspected.environment),
         log_path=inspected.log_path,
         paths=_list_host_paths(inspected),

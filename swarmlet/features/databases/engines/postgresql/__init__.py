@@ -1,6 +1,6 @@
-"""PostgreSQL: its logins, its flush for snapshots, its dumps, its profile and locks, and its major upgrades."""
+"""PostgreSQL: its logins, its flush for snapshots, its dumps, its profile and locks, and its changes of image."""
 
-from swarmlet.features.databases.engines.postgresql import client, conversion, dumps, snapshots
+from swarmlet.features.databases.engines.postgresql import client, conversion, dumps, snapshots, sort_order
 from swarmlet.features.databases.engines.postgresql.dialect import PostgresqlDialect
 from swarmlet.features.databases.engines.postgresql.locks import PostgresqlProbe
 from swarmlet.features.databases.interface import (
@@ -42,6 +42,7 @@ ENGINE = DatabaseEngine(
     conversion=Conversion(
         version_variable="PG_MAJOR", directory_variable="PGDATA", build_commands=conversion.build_commands
     ),
+    build_guard=sort_order.build_guard,
     data_directory=DataDirectory(
         "/var/lib/postgresql/data", variables=("PGDATA",), ambiguous_options=("-D", "data_directory")
     ),

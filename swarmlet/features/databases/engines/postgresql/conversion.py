@@ -11,8 +11,7 @@ The dump is the new version's, as the manual advises ("Upgrading a PostgreSQL Cl
 that version 16 refuses, and would leave out the privileges on the schema `public` that version 15 no longer gives.
 """
 
-from itertools import pairwise
-
+from swarmlet.features.databases.engines.postgresql.sort_order import FINGERPRINT_FUNCTIONS, ORDER_FILE, list_settings
 from swarmlet.features.databases.interface import Command, ConversionCommands
 from swarmlet.model.databases import DatabaseConversion, list_command_arguments
 from swarmlet.model.spec import TaskTemplate
@@ -207,8 +206,10 @@ old=$NEW_TARGET${OLD_DIRECTORY#"$OLD_TARGET"}
 LOAD = _NEW_PATHS + "require_version" + _CLIENT_FUNCTIONS + _CREATE_CLUSTER + _LOAD_AND_COMPARE
 
 # The start has the real pg_hba.conf and certificates. Unlike the service's own start, it can report what is wrong.
+# The load has built all indexes under this image, so the service's start need not check them.
 INSTALL = (
     _NEW_PATHS
+    + FINGERPRINT_FUNCTIONS
     + r"""
 find "$old" -mindepth 1 -maxdepth 1 ! -name "$WORK" ! -name lost+found -exec rm -r {} +
 [ "$old" = "$NEW_TARGET" ] || [ "$old" = "$NEW_DIRECTORY" ] || rmdir "$old" 2>/dev/null || true
@@ -218,7 +219,8 @@ for entry in "$work/new"/* "$work/new"/.[!.]*; do
   [ ! -e "$NEW_DIRECTORY/${entry##*/}" ] || fail "$NEW_DIRECTORY/${entry##*/} is in the way: remove it first"
   mv "$entry" "$NEW_DIRECTORY/"
 done
-give_to_server postgres: "$NEW_DIRECTORY"
+(set +e; print_fingerprint) >"$NEW_DIRECTORY/$ORDER_FILE"
+give_to_server postgres: "$NEW_DIRECTORY" "$NEW_DIRECTORY/$ORDER_FILE"
 chmod 700 "$NEW_DIRECTORY"
 start_server "$NEW_DIRECTORY" "$@" -c unix_socket_directories="$work/new-sockets"
 stop_server "$NEW_DIRECTORY"
@@ -253,6 +255,7 @@ def build_command(script: str, conversion: DatabaseConversion, template: TaskTem
     """Return the command that runs one of the scripts in a container of a decrypted template."""
     environment = {
         "WORK": ".swarmlet-conversion",
+        "ORDER_FILE": ORDER_FILE,
         "OLD_VERSION": conversion.old.version,
         "OLD_TARGET": conversion.old.target,
         "OLD_DIRECTORY": conversion.old.directory,
@@ -261,18 +264,5 @@ def build_command(script: str, conversion: DatabaseConversion, template: TaskTem
         "NEW_DIRECTORY": conversion.new.directory,
         **_QUERIES,
     }
-    return Command(("sh", "-ec", _FUNCTIONS + script, "conversion", *_list_settings(template)), environment)
-
-
-def _list_settings(template: TaskTemplate) -> list[str]:
-    """Return the options by which a service's command sets parameters, such as the libraries to preload."""
-    options = []
-    for previous, word in pairwise(["", *list_command_arguments(template)]):
-        # Only the service's own shell could expand a variable.
-        if "=" not in word or "$" in word:
-            continue
-        if previous == "-c":
-            options += ["-c", word]
-        elif word.startswith(("--", "-c")):
-            options.append(word)
-    return options
+    settings = list_settings(list_command_arguments(template))
+    return Command(("sh", "-ec", _FUNCTIONS + script, "conversion", *settings), environment)

@@ -1,6 +1,7 @@
 """The scripts that dump PostgreSQL for a backup, and load the dump."""
 
 from swarmlet.features.databases.engines.postgresql.client import CLIENT
+from swarmlet.features.databases.engines.postgresql.sort_order import ORDER_FILE
 from swarmlet.features.databases.shell import DUMP_FUNCTIONS
 
 CONFIGURATION_FILES = "postgresql.conf postgresql.auto.conf pg_hba.conf pg_ident.conf"
@@ -14,7 +15,7 @@ is_covered() {{
   case ${{1##*/}} in
     PG_VERSION | postmaster.* | base | global | pg_commit_ts | pg_dynshmem | pg_logical | pg_multixact | pg_notify) ;;
     pg_replslot | pg_serial | pg_snapshots | pg_stat | pg_stat_tmp | pg_subtrans | pg_tblspc | pg_twophase) ;;
-    pg_wal | pg_xact) ;;
+    pg_wal | pg_xact | {ORDER_FILE}) ;;
     *) return 1 ;;
   esac
 }}
