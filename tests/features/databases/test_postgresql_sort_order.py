@@ -27,10 +27,8 @@ INSERT INTO users SELECT name || n FROM unnest(ARRAY['anna', 'Bert', 'carl', 'Do
 INSERT_AGAIN = """
 WITH added AS (INSERT INTO users SELECT login FROM users ON CONFLICT DO NOTHING RETURNING 1) SELECT count(*) FROM added
 """
-# The second database has duplicates behind its unique index, as an earlier change of the order leaves them.
-DUPLICATES = """
-CREATE DATABASE second;
-\\connect second
+# An earlier change of the order can leave such duplicates behind a unique index.
+DUPLICATE_TAGS = """
 CREATE TABLE tags AS SELECT unnest(ARRAY['a', 'B', 'B']) AS name;
 CREATE INDEX tags_key ON tags (name);
 UPDATE pg_index SET indisunique = true WHERE indexrelid = 'tags_key'::regclass;
@@ -187,7 +185,8 @@ def test_the_recorded_versions_are_refreshed(server: Server, version: str) -> No
 
 
 def test_a_failed_rebuild_refuses_the_start_and_the_earlier_image_undoes_its_part(server: Server) -> None:
-    server.query(DUPLICATES)
+    server.query("CREATE DATABASE second")
+    server.query(DUPLICATE_TAGS, "second")
     with pytest.raises(Refused, match=r"(?s)users_pkey.*could not create unique index.*was not started"):
         server.start("bytewise")
     server.start("glibc")
@@ -195,7 +194,7 @@ def test_a_failed_rebuild_refuses_the_start_and_the_earlier_image_undoes_its_par
 
 
 def test_old_duplicates_are_reported_at_each_start_and_keep_no_server_down(server: Server) -> None:
-    server.query(DUPLICATES.replace("(name)", "(lower(name))"))
+    server.query(DUPLICATE_TAGS.replace("(name)", "(lower(name))"))
     (server.directory / ORDER_FILE).unlink()
     for _ in range(2):
         server.start("glibc")

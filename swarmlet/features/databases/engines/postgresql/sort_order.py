@@ -106,7 +106,9 @@ BEGIN
       SET search_path = pg_catalog;
     EXCEPTION WHEN insufficient_resources THEN RAISE;
     WHEN OTHERS THEN
-      IF is_strict THEN RAISE; END IF;
+      IF is_strict THEN
+        RAISE 'swarmlet: This image may sort text differently, and % cannot be rebuilt: %', item.name, SQLERRM;
+      END IF;
       RAISE WARNING 'swarmlet: The index % MAY BE DAMAGED, and cannot be rebuilt: %', item.name, SQLERRM;
       is_finished := false;
     END;
@@ -149,10 +151,10 @@ as_server() {
   fi
 }
 run_alone() {
-  start_alone -j -D "$directory" -c exit_on_error=off -c log_checkpoints=off -c log_destination=stderr -c log_line_prefix= \
+  start_alone -j -D "$directory" -c exit_on_error=off -c log_destination=stderr -c log_line_prefix= \
     -c log_min_messages=warning -c log_error_verbosity=terse -c log_min_error_statement=panic -c log_statement=none \
     -c log_min_duration_statement=-1 -c default_transaction_read_only=off -c synchronous_standby_names= \
-    -c swarmlet.is_strict="$is_strict" -- "$1"
+    -c log_checkpoints=off -c swarmlet.is_strict="$is_strict" -- "$1"
 }
 record() {
   as_server sh -c 'printf "%s\n" "$2" >"$1.new" && sync "$1.new" && mv -f "$1.new" "$1" && sync "${1%/*}"' \
