@@ -29,6 +29,7 @@ from swarmlet.features.rehearsals.core.comparison import Measurement, format_nam
 from swarmlet.features.rehearsals.core.differences import format_count
 from swarmlet.features.rehearsals.core.mirrored import MirrorComparison
 from swarmlet.features.rehearsals.mirroring import Mirroring
+from swarmlet.features.rehearsals.release_files import ReleaseFileFinder
 from swarmlet.model.access import Principal
 from swarmlet.model.clones import CloneAllowance
 from swarmlet.model.deployments import Deployment
@@ -222,12 +223,20 @@ class Trial:
             control = await self._control.measure(first)
             if control.volumes.keys() != first.volumes.keys():
                 raise Obstacle("The two clones do not have the same volumes.")
-            result = await asyncio.to_thread(comparison.compare_data, first, control, after)
+            marked = await self._mark_release_files(first, control, after)
+            result = await asyncio.to_thread(comparison.compare_data, first, control, marked)
             new_kinds = set(DATA_KINDS).difference(known_kinds)
             findings = [finding for finding in result.findings if finding.kind in new_kinds]
             if not findings:
                 break
         return findings
+
+    async def _mark_release_files(self, first: Measurement, control: Measurement, after: Measurement) -> Measurement:
+        candidate_labels = self._candidate.label_volumes()
+        control_labels = self._control.label_volumes()
+        return await self._agent.get(ReleaseFileFinder).mark_beside_control(
+            self._candidate.record, candidate_labels, self._control.record, control_labels, first, control, after
+        )
 
     def _find_crash_loops(self) -> list[Finding]:
         names = self._candidate.list_crash_loops() - self._control.list_crash_loops()

@@ -83,6 +83,28 @@ class ReleaseFileFinder:
         origins = _trace_volumes(self._consensus.replica.state, clone, labels, old_specs)
         return await ReleaseFileSearch(self._fetch_layers, self._search_volume).run(origins, first, second, after)
 
+    async def mark_beside_control(
+        self,
+        clone: Clone,
+        labels: Mapping[str, str],
+        control: Clone,
+        control_labels: Mapping[str, str],
+        first: Measurement,
+        second: Measurement,
+        after: Measurement,
+    ) -> Measurement:
+        """Do as `mark`, but take the old files from a clone of the old release. The parent may no longer have them."""
+        state = self._consensus.replica.state
+        old_images = _map_images(state, control)
+        new_images = _map_images(state, clone)
+        control_names = {label: name for name, label in control_labels.items()}
+        origins = {}
+        for name, label in labels.items():
+            original_name = control_names.get(label, "")
+            volumes = _find_volume(state, name), _find_volume(state, original_name)
+            origins[label] = VolumeOrigins(*volumes, clone.data_at, old_images[original_name], new_images[name])
+        return await ReleaseFileSearch(self._fetch_layers, self._search_volume).run(origins, first, second, after)
+
 
 class ReleaseFileSearch:
     """One search, which reads each image at most once."""
@@ -192,16 +214,23 @@ def _trace_volumes(
         for original_name, copy in isolation.map_volumes(old_specs, {name: spec}):
             original_names[copy.name] = original_name
             old_images[copy.name].add(spec.template.image)
-    new_images = defaultdict[str, set[str]](set)
-    for service in list_services(state, clone.name):
-        for name in list_written_volumes(state, service):
-            new_images[name].add(service.spec.template.image)
-
-    def find_volume(name: str) -> Volume | None:
-        return state.volumes[name].value if name in state.volumes else None
+    new_images = _map_images(state, clone)
 
     origins = {}
     for name, label in labels.items():
-        original = find_volume(original_names.get(name, ""))
-        origins[label] = VolumeOrigins(find_volume(name), original, clone.data_at, old_images[name], new_images[name])
+        volumes = _find_volume(state, name), _find_volume(state, original_names.get(name, ""))
+        origins[label] = VolumeOrigins(*volumes, clone.data_at, old_images[name], new_images[name])
     return origins
+
+
+def _map_images(state: ClusterState, clone: Clone) -> defaultdict[str, set[str]]:
+    """Return the images of the services that write to each of a clone's volumes."""
+    images = defaultdict[str, set[str]](set)
+    for service in list_services(state, clone.name):
+        for name in list_written_volumes(state, service):
+            images[name].add(service.spec.template.image)
+    return images
+
+
+def _find_volume(state: ClusterState, name: str) -> Volume | None:
+    return state.volumes[name].value if name in state.volumes else None
