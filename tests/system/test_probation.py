@@ -140,4 +140,5 @@ def test_a_trial_holds_an_update_that_fails_logged_in_writes_and_a_later_one_rep
     _, replaced, update = lab.list_deployments("tried")
     assert replaced["status"] == "superseded"
     assert any("live requests" in text for text in update["rehearsal"]["checked"])
+    assert not any("seen none" in text for text in update["rehearsal"]["not_checked"])
     eventually("the clones are gone", lambda: not list_clones(lab), 60)

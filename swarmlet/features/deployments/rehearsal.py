@@ -44,7 +44,7 @@ from swarmlet.features.rehearsals.core.verdicts import Evidence, RollbackResult
 from swarmlet.features.rehearsals.outbound import count_blocked_attempts
 from swarmlet.features.rehearsals.profiler import LockWatch, Profiler
 from swarmlet.features.rehearsals.release_files import ReleaseFileFinder
-from swarmlet.features.rehearsals.replay import collect_requests, replay
+from swarmlet.features.rehearsals.replay import NO_SAMPLES, collect_requests, replay
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment, DeploymentStatus, RiskKind
 from swarmlet.model.git import PREVIEW_HOST_VARIABLE
@@ -210,7 +210,7 @@ class _Rehearsal:
         trial = Trial(self._background, self._network, self._key, principal, self._clone.overrides)
         result = await trial.run(lambda clone: clone.deploy_planned_release(self._planner), ends_at)
         if result.is_complete:
-            covered = self._trial_gaps if result.request_count else self._trial_gaps[:-1]
+            covered = [*self._trial_gaps, NO_SAMPLES] if result.request_count else self._trial_gaps[:-1]
             self.evidence.not_checked = [text for text in self.evidence.not_checked if text not in covered]
         self.evidence.findings += result.findings
         self.evidence.checked += result.checked

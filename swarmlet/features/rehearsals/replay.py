@@ -50,6 +50,7 @@ ASSETS_TIMEOUT_S = 90.0
 REDIRECT_STATUSES = (301, 302, 303, 307, 308)
 PAGE_ACCEPT = b"text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"
 USER_AGENT = b"Mozilla/5.0 (compatible; swarmlet-rehearsal)"
+NO_SAMPLES = "real requests: the ingress has seen none"
 
 
 async def collect_requests(
@@ -66,7 +67,7 @@ async def collect_requests(
         if unreachable_names:
             not_checked.append(f"real requests on unreachable nodes: {', '.join(unreachable_names)}")
         elif not sampled_urls:
-            not_checked.append("real requests: the ingress has seen none")
+            not_checked.append(NO_SAMPLES)
     elif router.rules or ports:
         not_checked.append("real requests" if router.rules else "real requests: only the ingress samples them")
 
