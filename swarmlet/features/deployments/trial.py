@@ -206,7 +206,8 @@ class Trial:
             findings = self._find_crash_loops()
             if is_final or now() >= compare_at:
                 async with mirroring.is_idle:
-                    findings += [] if mirroring.has_diverged else await self._compare_data(first, known_kinds)
+                    if not mirroring.has_diverged:
+                        findings += await self._compare_data(first, requests, known_kinds)
                 pause_s *= COMPARISON_GROWTH
                 compare_at = now() + pause_s
             findings += requests.list_findings(is_final=is_final)
@@ -214,22 +215,39 @@ class Trial:
             if is_final:
                 return
 
-    async def _compare_data(self, first: Measurement, known_kinds: Collection[FindingKind]) -> list[Finding]:
-        """Return the losses and changes that only the new release has made since the first measurement."""
+    async def _compare_data(
+        self, first: Measurement, requests: MirrorComparison, known_kinds: Collection[FindingKind]
+    ) -> list[Finding]:
+        """Return the data that only the new release has lost or changed since the first measurement, or not stored."""
         after = await self._candidate.measure(first)
-        findings: list[Finding] = []
-        for delay_s in (0.0, CONFIRMATION_S):
-            await asyncio.sleep(delay_s)
-            control = await self._control.measure(first)
-            if control.volumes.keys() != first.volumes.keys():
-                raise Obstacle("The two clones do not have the same volumes.")
-            marked = await self._mark_release_files(first, control, after)
-            result = await asyncio.to_thread(comparison.compare_data, first, control, marked)
-            new_kinds = set(DATA_KINDS).difference(known_kinds)
-            findings = [finding for finding in result.findings if finding.kind in new_kinds]
-            if not findings:
-                break
-        return findings
+        control = await self._measure_control(first)
+        damage = await self._find_damage(first, control, after, known_kinds)
+        dropped_writes = await asyncio.to_thread(requests.find_dropped_writes, control, after)
+        if not damage and not dropped_writes:
+            return []
+
+        # In each comparison, the clone that may only be behind is measured again.
+        await asyncio.sleep(CONFIRMATION_S)
+        if damage:
+            damage = await self._find_damage(first, await self._measure_control(first), after, known_kinds)
+        if dropped_writes:
+            later = await self._candidate.measure(first)
+            dropped_writes = await asyncio.to_thread(requests.find_dropped_writes, control, later)
+        return damage + dropped_writes
+
+    async def _measure_control(self, first: Measurement) -> Measurement:
+        control = await self._control.measure(first)
+        if control.volumes.keys() != first.volumes.keys():
+            raise Obstacle("The two clones do not have the same volumes.")
+        return control
+
+    async def _find_damage(
+        self, first: Measurement, control: Measurement, after: Measurement, known_kinds: Collection[FindingKind]
+    ) -> list[Finding]:
+        marked = await self._mark_release_files(first, control, after)
+        result = await asyncio.to_thread(comparison.compare_data, first, control, marked)
+        new_kinds = set(DATA_KINDS).difference(known_kinds)
+        return [finding for finding in result.findings if finding.kind in new_kinds]
 
     async def _mark_release_files(self, first: Measurement, control: Measurement, after: Measurement) -> Measurement:
         candidate_labels = self._candidate.label_volumes()

@@ -37,14 +37,16 @@ class _Recipient:
         self._specs = specs
         self._sessions = SessionMap()
 
-    async def send(self, request: MirroredRequest) -> tuple[Answer, str]:
-        """Return the answer to a request, and where it redirects to."""
+    async def send(self, request: MirroredRequest) -> Answer:
+        """Return the answer to a request."""
+        cookie_headers = [value for name, value in request.fields if name.lower() == b"cookie"]
+        is_logged_in = any(map(self._sessions.has_session, cookie_headers))
         began_at = time.monotonic()
         response = await self.client.send(request.service, request.port, self._encode(request), RESPONSE_TIMEOUT_S)
         if request.method != b"GET":
             self._sessions.learn(request.set_cookies, map(str.encode, response.headers.get("set-cookie", ())))
         took_s = (response.started_at or time.monotonic()) - began_at
-        return Answer(response.status, took_s, _read_body(response)), response.get("location")
+        return Answer(response.status, took_s, _read_body(response), response.get("location"), is_logged_in)
 
     def _encode(self, request: MirroredRequest) -> bytes:
         lines = [b"%b %b HTTP/1.1" % (request.method, request.target), b"Host: " + request.authority]
@@ -114,20 +116,21 @@ class Mirroring:
         if not (self._current.client.has_service(request.service) and self._new.client.has_service(request.service)):
             return
         # The new release gets only what the current one accepts. Any change of its data then has a counterpart there.
-        current, current_location = await self._current.send(request)
+        current = await self._current.send(request)
         if not current.is_success:
             return
-        new, new_location = await self._new.send(request)
+        new = await self._new.send(request)
         harm = self._comparison.compare(request.label, current, new)
         if request.method != b"GET":
-            self._comparison.note_write(request.body)
             # Only one clone may have known the session, and the other has sent its client to the login page.
-            is_turned_away = bool(current_location) and current_location.split("/")[:2] != new_location.split("/")[:2]
+            is_turned_away = bool(current.location) and current.location.split("/")[:2] != new.location.split("/")[:2]
             self.has_diverged |= is_turned_away and new.is_success
+            if new.status == current.status and not new.asks_for_login:
+                self._comparison.note_write(request.body)
         elif harm is not None:
             # A read can be repeated, which tells a cold cache from a fault.
-            current, _ = await self._current.send(request)
-            new, _ = await self._new.send(request)
+            current = await self._current.send(request)
+            new = await self._new.send(request)
             self._comparison.compare(request.label, current, new)
 
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from swarmlet.features.rehearsals.core.comparison import Measurement
+from swarmlet.features.rehearsals.core.new_rows import find_dropped_writes, list_stored_words, list_words
 from swarmlet.model.rehearsals import Finding, FindingKind
 
 SHAPES_MAX = 500
@@ -22,7 +23,7 @@ SLOW_S = 1.0
 SLOW_FACTOR = 5
 CERTAIN_COUNT = 3
 """After this many harmful answers, and hardly any others, a trial need not go on."""
-_WORD = re.compile(rb"[A-Za-z0-9\x80-\xff]{5,64}")
+_LOGIN_PAGE = re.compile(r"(?i)(log|sign)[-_]?in")
 _FORGERY_COOKIE = re.compile(rb"(?i)[cx]srf")
 
 
@@ -34,6 +35,9 @@ class Answer(NamedTuple):
     took_s: float
     body: bytes | None = None
     """None unless it is complete."""
+    location: str = ""
+    is_logged_in: bool = False
+    """Whether the request had a cookie that this very clone has set."""
 
     def __repr__(self) -> str:
         return f"Answer({self.status})"
@@ -42,6 +46,11 @@ class Answer(NamedTuple):
     def is_success(self) -> bool:
         """Whether the request was accepted."""
         return 0 < self.status < 400
+
+    @property
+    def asks_for_login(self) -> bool:
+        """Whether it redirects to a login page."""
+        return bool(_LOGIN_PAGE.search(self.location.partition("?")[0]))
 
 
 class Harm(Enum):
@@ -64,10 +73,10 @@ class MirrorComparison:
         self._data_words = set[bytes]()
         self._counts = defaultdict[str, Counter[Harm | None]](Counter)
         """By the method and the shape of the path. None stands for an answer that is as good."""
-        for database in data.databases.values():
-            for table in database.tables:
-                for row in table.sample:
-                    self._learn(" ".join(filter(None, row)).encode())
+        self._written_words = set[bytes]()
+        self._first = data
+        for words in list_stored_words(data):
+            _learn(self._data_words, words)
 
     @property
     def request_count(self) -> int:
@@ -75,8 +84,14 @@ class MirrorComparison:
         return sum(counts.total() for counts in self._counts.values())
 
     def note_write(self, body: bytes) -> None:
-        """Learn the words of a write, which later pages may show even if they are stored encrypted."""
-        self._learn(unquote_to_bytes(body))
+        """Learn the words of a write that both clones have accepted. Pages may show them even if no table does."""
+        words = list_words(unquote_to_bytes(body))
+        _learn(self._data_words, words)
+        _learn(self._written_words, words)
+
+    def find_dropped_writes(self, control: Measurement, after: Measurement) -> list[Finding]:
+        """Return the columns in which only the current release has stored the writes."""
+        return find_dropped_writes(self._written_words, self._first, control, after)
 
     def compare(self, label: str, current: Answer, new: Answer) -> Harm | None:
         """Record the answers to one request, and return the harm in the new release's, if any."""
@@ -103,6 +118,9 @@ class MirrorComparison:
             return Harm.REFUSAL
         if not new.is_success:
             return None
+        # A release may end the old sessions, but not those that it has begun itself.
+        if current.status == 200 and new.is_logged_in and new.asks_for_login:
+            return Harm.REFUSAL
         if current.status == new.status == 200 and self._has_lost_data(current.body, new.body):
             return Harm.CONTENT
         return Harm.SLOWNESS if new.took_s > max(SLOW_S, SLOW_FACTOR * current.took_s) else None
@@ -111,14 +129,9 @@ class MirrorComparison:
         """Return whether a page lacks much of the stored data that it showed. Its own wording may change freely."""
         if current_body is None or new_body is None:
             return False
-        shown_words = self._data_words.intersection(_WORD.findall(current_body))
-        lost_count = len(shown_words.difference(_WORD.findall(new_body)))
+        shown_words = self._data_words & list_words(current_body)
+        lost_count = len(shown_words - list_words(new_body))
         return lost_count >= max(LOST_WORDS_MIN, len(shown_words) / 3)
-
-    def _learn(self, text: bytes) -> None:
-        if len(self._data_words) < DATA_WORDS_MAX:
-            # Times and counters differ between any two clones.
-            self._data_words.update(word for word in _WORD.findall(text) if not word[:1].isdigit())
 
 
 class SessionMap:
@@ -138,10 +151,19 @@ class SessionMap:
         while len(self._pairs) > COOKIES_MAX:
             del self._pairs[next(iter(self._pairs))]
 
+    def has_session(self, cookie_header: bytes) -> bool:
+        """Return whether a `Cookie` header has a cookie in whose place the clone has set its own."""
+        return any(pair.strip() in self._pairs for pair in cookie_header.split(b";"))
+
     def translate(self, cookie_header: bytes) -> bytes:
         """Return a `Cookie` header with the clone's values."""
         pairs = (pair.strip() for pair in cookie_header.split(b";"))
         return b"; ".join(self._pairs.get(pair, pair) for pair in pairs)
+
+
+def _learn(known_words: set[bytes], words: set[bytes]) -> None:
+    if len(known_words) < DATA_WORDS_MAX:
+        known_words |= words
 
 
 def _read_pair(set_cookie: bytes) -> bytes:

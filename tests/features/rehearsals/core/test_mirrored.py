@@ -22,6 +22,7 @@ def list_changes(*pairs: tuple[Answer, Answer], is_final: bool = True) -> list[s
         (Answer(500, 0.1), "ends with a server error"),
         (Answer(0, 30), "ends with a server error"),
         (Answer(403, 0.1), "is refused"),
+        (Answer(302, 0.1, b"", "/users/sign_in", is_logged_in=True), "is refused"),
         (Answer(200, 0.1, b"<h1>Vault</h1> (cannot be decrypted)"), "no longer shows the stored data"),
         (PAGE._replace(took_s=1.5), "takes over 5 times as long"),
     ],
@@ -35,12 +36,13 @@ def test_a_worse_answer_is_a_finding_that_quotes_nothing(new: Answer, change: st
     [
         (PAGE, Answer(200, 0.1, b"<main>Your secrets</main> cherry, banana and apple")),
         (PAGE, Answer(404, 0.1)),
-        (PAGE, Answer(301, 0.1, b"")),
+        (PAGE, Answer(301, 0.1, b"", "/app/vault?from=login", is_logged_in=True)),
+        (PAGE, Answer(302, 0.1, b"", "/login")),
         (PAGE, Answer(200, 0.1, None)),
         (PAGE._replace(took_s=1.0), PAGE._replace(took_s=3.0)),
         (Answer(500, 0.1), Answer(500, 0.1)),
     ],
-    ids=["redesign", "dropped", "moved", "too long", "busy host", "old fault"],
+    ids=["redesign", "dropped", "moved", "old session", "too long", "busy host", "old fault"],
 )
 def test_an_ordinary_difference_is_none(current: Answer, new: Answer) -> None:
     assert list_changes(*[(current, new)] * 10) == []
@@ -61,3 +63,4 @@ def test_a_login_lasts_on_a_clone_and_keeps_its_token_against_forgery() -> None:
 
     assert sessions.translate(b"theme=dark; id=live;csrftoken=live") == b"theme=dark; id=clone; csrftoken=live"
     assert sessions.translate(b"id=other") == b"id=other"
+    assert sessions.has_session(b"theme=dark; id=live") and not sessions.has_session(b"id=other; csrftoken=live")
