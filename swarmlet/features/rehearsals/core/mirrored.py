@@ -13,6 +13,7 @@ from urllib.parse import unquote_to_bytes
 
 from swarmlet.features.rehearsals.core.comparison import Measurement
 from swarmlet.features.rehearsals.core.new_rows import find_dropped_writes, list_stored_words, list_words
+from swarmlet.features.rehearsals.core.responses import LOGIN_PATH
 from swarmlet.model.rehearsals import Finding, FindingKind
 
 SHAPES_MAX = 500
@@ -23,7 +24,6 @@ SLOW_S = 1.0
 SLOW_FACTOR = 5
 CERTAIN_COUNT = 3
 """After this many harmful answers, and hardly any others, a trial need not go on."""
-_LOGIN_PAGE = re.compile(r"(?i)(log|sign)[-_]?in")
 _FORGERY_COOKIE = re.compile(rb"(?i)[cx]srf")
 
 
@@ -50,7 +50,7 @@ class Answer(NamedTuple):
     @property
     def asks_for_login(self) -> bool:
         """Whether it redirects to a login page."""
-        return bool(_LOGIN_PAGE.search(self.location.partition("?")[0]))
+        return bool(LOGIN_PATH.search(self.location.partition("?")[0]))
 
 
 class Harm(Enum):

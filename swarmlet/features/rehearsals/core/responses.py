@@ -21,7 +21,7 @@ UNGROUPED_MAX = 3
 PATH_CHARS_MAX = 120
 MERGED_PAGES_MAX = 4
 """A release may merge this many pages into one, unless they are most of its pages."""
-_LOGIN = re.compile(r"(?i)(?<![a-z])(log[-_]?in|sign[-_]?in|sso|o?auth|authorize)(?![a-z])")
+LOGIN_PATH = re.compile(r"(?i)(?<![a-z])(log[-_]?in|sign[-_]?in|sso|o?auth|authorize)(?![a-z])")
 _INSTALLER = re.compile(r"(?i)/(install(er|ation)?|setup(-config)?|upgrade|maintenance)(\.\w+)?$")
 
 
@@ -276,7 +276,7 @@ def _needs_login(request: Request, response: Response) -> bool:
     if response.is_success and _get_destination(request, response).endswith(_get_path(request.url)):
         return False
     destination = _get_path(response.redirected_to) if response.is_success else response.redirected_to
-    is_named_login = bool(_LOGIN.search(destination)) and not _LOGIN.search(_get_path(request.url))
+    is_named_login = bool(LOGIN_PATH.search(destination)) and not LOGIN_PATH.search(_get_path(request.url))
     return response.has_password_field or is_named_login
 
 
