@@ -4,7 +4,7 @@ Each shape has a CUSUM test (Page, 1954) for each symptom, against its own usual
 logarithm of the traffic, so three errors convince on a quiet site, and chance does not on a busy one.
 
 Errors are not independent, though: a short outage elsewhere fails every request. So time decides too. A shape that has
-never worked under a release needs `NEVER_WORKED_S`, and one that has worked must go on failing for `LASTING_S`.
+never worked under a release must fail in two bursts, and one that has worked must go on failing for `LASTING_S`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -30,7 +30,6 @@ SCORE_MARGIN = 4.0
 TIMED_COUNT_MIN = 3
 SLOW_BUCKET_STEP = 3
 """A slow response is at least this many buckets above the usual ones, so it takes over four times as long, and 1 s."""
-NEVER_WORKED_S = 20.0
 REFUSED_S = 60.0
 SLOW_S = 2700.0
 """Caches are cold after a start, and a backup slows a small host down. A trial finds slowness sooner."""
@@ -132,13 +131,13 @@ def is_in_doubt(record: RequestRecord, symptom: Symptom, now: float) -> bool:
     return False
 
 
-def find_regression(record: RequestRecord, now: float) -> Regression | None:
+def find_regression(record: RequestRecord) -> Regression | None:
     """Return the strongest evidence that the record's deployment answers worse than the ones before."""
     threshold = _find_threshold(record)
     guilty_episodes = []
     for shape, episode in _list_episodes(record, threshold):
         is_comparable = shape.usual.successes > 0 and not shape.was_failing
-        if is_comparable and episode.is_ongoing and _has_lasted(record, shape, episode, threshold, now):
+        if is_comparable and episode.is_ongoing and _has_lasted(record, shape, episode, threshold):
             guilty_episodes.append(episode)
     if not guilty_episodes:
         return None
@@ -173,7 +172,7 @@ def describe_episode(episode: Episode) -> str:
     return f"{episode.service} {phrases[episode.symptom]}"
 
 
-def _has_lasted(record: RequestRecord, shape: ShapeRecord, episode: Episode, threshold: float, now: float) -> bool:
+def _has_lasted(record: RequestRecord, shape: ShapeRecord, episode: Episode, threshold: float) -> bool:
     """Return whether an episode is too long, or began too early, to be a passing disturbance."""
     span_s = episode.last_at - episode.began_at
     good_count, bad_count = _split(shape, shape.recent, episode.symptom)
@@ -190,10 +189,9 @@ def _has_lasted(record: RequestRecord, shape: ShapeRecord, episode: Episode, thr
     may_be_starting = not episode.has_own_errors and episode.began_at < record.since + LASTING_S
     strong_episodes = _list_episodes(record, threshold / 2)
     is_outage = any(other.recent.successes and its.symptom is Symptom.ERRORS for other, its in strong_episodes)
-    # One reader may reload a page that has always been broken. A failed login or write is too costly to wait for more.
-    may_be_old_fault = episode.occasion_count == 1 and not shape.is_write
-    is_excused = may_be_starting or is_outage or may_be_old_fault
-    return not good_count and not is_excused and now - episode.began_at >= NEVER_WORKED_S
+    # One user may repeat a request that has always failed. `find_alert` does not wait for another.
+    may_be_old_fault = episode.occasion_count == 1
+    return not good_count and not (may_be_starting or is_outage or may_be_old_fault)
 
 
 def _add_to_shape(

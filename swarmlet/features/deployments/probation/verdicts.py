@@ -88,7 +88,7 @@ def judge_probation(inputs: ReconcileInput, deployment: Deployment, record: Requ
         return probation.model_copy(update={"regression": None})
 
     regression = _find_crash_loop(inputs, deployment) or _find_failed_job(inputs, deployment, FAILED_RUNS_MIN)
-    regression = regression or requests.find_regression(record, now)
+    regression = regression or requests.find_regression(record)
     if regression is None and now < probation.ends_at:
         return None
     if excuses.is_disturbed(inputs, deployment):

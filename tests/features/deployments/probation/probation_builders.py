@@ -61,9 +61,9 @@ class Site(StatefulReleases):
         if probation := verdicts.judge_probation(inputs, stored.value, self.record):
             assert self.commit(verdicts.build_probation_change(self.state, stored, probation))
 
-    def fail_logins(self, count: int = 3, **failures: int) -> None:
+    def fail_logins(self, count: int = 3, apart_s: float = 30, **failures: int) -> None:
         for _ in range(count):
-            self.serve(outcome(LOGIN, **(failures or {"errors": 1})))
+            self.serve(outcome(LOGIN, **(failures or {"errors": 1})), after_s=apart_s)
         self.serve(after_s=30)
 
     def update(self, *services: ServiceSpec, change: DataChange, is_unsafe: bool = False, rounds: int = 30) -> None:

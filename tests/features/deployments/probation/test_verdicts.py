@@ -33,6 +33,16 @@ def test_three_failed_logins_convict_a_release_on_a_site_that_has_seen_one_login
     assert site.current.regression.summary == expected
 
 
+def test_one_user_who_tries_three_times_causes_an_alert_and_the_next_failure_a_regression(site: Site) -> None:
+    site.serve(outcome(LOGIN, errors=3))
+    site.serve(after_s=requests.ALERT_AFTER_S)
+    assert symptom_of(site) is None and site.record.alert is not None
+
+    site.serve(outcome(LOGIN, errors=1), after_s=7200)
+
+    assert symptom_of(site) is Symptom.ERRORS
+
+
 def test_new_leader_continues_from_the_stored_record(site: Site) -> None:
     site.fail_logins(2)
 
@@ -45,7 +55,7 @@ def test_new_leader_continues_from_the_stored_record(site: Site) -> None:
 def test_path_that_has_worked_under_the_release_must_fail_for_ten_minutes(site: Site) -> None:
     site.serve(outcome(LOGIN, 1))
 
-    site.fail_logins(20)
+    site.fail_logins(20, apart_s=5)
     assert symptom_of(site) is None and site.record.alert is not None
 
     site.serve(outcome(LOGIN, errors=1), after_s=requests.LASTING_S)
@@ -53,7 +63,7 @@ def test_path_that_has_worked_under_the_release_must_fail_for_ten_minutes(site: 
 
 
 def test_service_that_is_still_starting_behind_its_own_proxy_is_not_blamed(site: Site) -> None:
-    site.fail_logins(30, errors=1, gateway_errors=1)
+    site.fail_logins(30, apart_s=5, errors=1, gateway_errors=1)
 
     assert symptom_of(site) is None
 
