@@ -143,11 +143,17 @@ class SessionMap:
     def learn(self, production_headers: Iterable[bytes], clone_headers: Iterable[bytes]) -> None:
         """Pair the `Set-Cookie` headers of two responses to the same write."""
         clone_pairs = {pair.partition(b"=")[0]: pair for pair in map(_read_pair, clone_headers)}
-        for pair in map(_read_pair, production_headers):
-            name = pair.partition(b"=")[0]
+        production_pairs = {pair.partition(b"=")[0]: pair for pair in map(_read_pair, production_headers)}
+        added_pairs = [pair for name, pair in clone_pairs.items() if name not in production_pairs]
+        for name, pair in production_pairs.items():
             # A token against forgery must stay equal to its copy in the form that production has served.
-            if name in clone_pairs and not _FORGERY_COOKIE.search(name):
+            if _FORGERY_COOKIE.search(name):
+                continue
+            if name in clone_pairs:
                 self._pairs[pair] = clone_pairs[name]
+            elif added_pairs:
+                # The clone's release may have renamed the cookie.
+                self._pairs.setdefault(pair, b"; ".join([pair, *added_pairs]))
         while len(self._pairs) > COOKIES_MAX:
             del self._pairs[next(iter(self._pairs))]
 
