@@ -13,6 +13,7 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.transport import CallFailed, PeerNetwork
 from swarmlet.cluster.transport.proxy_protocol import encode_proxy_header
 from swarmlet.dataplane.ingress.mirror import MirroredRequest, merge_mirrored
+from swarmlet.dataplane.ingress.samples import RESPONSE_S_MAX
 from swarmlet.features.rehearsals.core.mirrored import Answer, MirrorComparison, SessionMap
 from swarmlet.features.rehearsals.routing import CLIENT_ADDRESS, RESPONSE_TIMEOUT_S
 from swarmlet.features.rehearsals.task_http import CloneClient, TaskResponse
@@ -24,7 +25,9 @@ from swarmlet.network.routing.stats_rpc import MIRRORED_REQUESTS, SampleQuery
 PAUSE_S = 2.0
 PAUSE_PER_NODE_S = 0.1
 SEND_S_MAX = 15.0
-"""How long one collection may take. The rest of it is dropped, for both clones alike."""
+"""How long the reads of one collection may take, and how long its writes. The rest is dropped for both clones."""
+LONG_POLL_PAUSE_S = 600.0
+"""How long a read is left out after the current release has kept it waiting. That may also have been a cold start."""
 DROPPED_HEADERS = frozenset({b"accept-encoding", b"if-none-match", b"if-modified-since", b"content-length"})
 """Without these, a response has a body that can be compared."""
 
@@ -83,6 +86,8 @@ class Mirroring:
         clients = (CloneClient(agent.take_snapshot, network, clone) for clone in clones)
         self._current, self._new = (_Recipient(client, specs) for client in clients)
         self._comparison = comparison
+        self._long_polls: dict[str, float] = {}
+        """By label: the monotonic time until which a read is left out."""
         self.is_idle = asyncio.Lock()
         """Hold this to keep requests from changing the clones' data."""
         self.has_diverged = False
@@ -93,10 +98,7 @@ class Mirroring:
         while True:
             requests = await self._collect()
             async with self.is_idle:
-                ends_at = time.monotonic() + SEND_S_MAX
-                for request in requests:
-                    if time.monotonic() < ends_at and request.service in self._specs:
-                        await self._send(request)
+                await self._send_collection(requests)
             await asyncio.sleep(PAUSE_S + PAUSE_PER_NODE_S * len(self._agent.consensus.replica.state.nodes))
 
     async def _collect(self) -> list[MirroredRequest]:
@@ -112,11 +114,29 @@ class Mirroring:
 
         return merge_mirrored(await run_all(*map(fetch, snapshot.state.nodes)))
 
+    async def _send_collection(self, requests: list[MirroredRequest]) -> None:
+        """Send requests in their order. Slow reads take no time from the writes, on which later requests depend."""
+        self._long_polls = {label: until for label, until in self._long_polls.items() if until > time.monotonic()}
+        read_s = write_s = 0.0
+        for request in requests:
+            if request.service not in self._specs or request.label in self._long_polls:
+                continue
+            began_at = time.monotonic()
+            if request.method == b"GET" and read_s < SEND_S_MAX:
+                await self._send(request)
+                read_s += time.monotonic() - began_at
+            elif request.method != b"GET" and write_s < SEND_S_MAX:
+                await self._send(request)
+                write_s += time.monotonic() - began_at
+
     async def _send(self, request: MirroredRequest) -> None:
         if not (self._current.client.has_service(request.service) and self._new.client.has_service(request.service)):
             return
         # The new release gets only what the current one accepts. Any change of its data then has a counterpart there.
         current = await self._current.send(request)
+        if request.method == b"GET" and current.took_s >= RESPONSE_S_MAX:
+            self._long_polls[request.label] = time.monotonic() + LONG_POLL_PAUSE_S
+            return
         if not current.is_success:
             return
         new = await self._new.send(request)

@@ -13,6 +13,7 @@ import pytest
 from lab.ports import a_free_port
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.dataplane.ingress.mirror import BODY_BYTES_MAX, MirroredRequest
+from swarmlet.dataplane.ingress.samples import RESPONSE_S_MAX
 from swarmlet.features.rehearsals import mirroring
 from swarmlet.features.rehearsals.core.comparison import Measurement
 from swarmlet.features.rehearsals.core.mirrored import MirrorComparison
@@ -186,3 +187,25 @@ async def test_a_login_lasts_on_a_clone_even_if_its_release_has_renamed_the_cook
     await site.mirror_requests()
 
     assert (site.list_findings(), site.comparison.request_count) == ([], 2)
+
+
+async def test_a_long_poll_does_not_keep_other_requests_from_the_clones(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def respond(request: bytes) -> bytes:
+        await asyncio.sleep(1.5 if request.startswith(b"GET /poll") else 0)
+        return OK
+
+    # All times are a twentieth of the real ones.
+    monkeypatch.setattr(mirroring, "SEND_S_MAX", mirroring.SEND_S_MAX / 20)
+    monkeypatch.setattr(mirroring, "RESPONSE_S_MAX", RESPONSE_S_MAX / 20)
+    # Production answers the poll at once, since it has news.
+    site.current.respond = site.new.respond = respond
+
+    for _ in range(2):
+        await site.ask("/poll")
+        await site.ask("/notes", "POST", "Content-Length: 0")
+        await site.mirror_requests()
+
+    assert site.current.list_paths() == ["/poll", "/notes", "/notes"]
+    assert site.new.list_paths() == ["/notes", "/notes"]
