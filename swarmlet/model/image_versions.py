@@ -24,6 +24,8 @@ _DATED_TAG = re.compile(_PREFIX + _DATE + r"(?P<rebuild>\.\d{1,3})?(?P<suffix>[-
 _NUMBERED_TAG = re.compile(_PREFIX + r"(?P<numbers>\d{1,14}(?:\.\d{1,14})*)(?P<suffix>[-_].*|\.[A-Za-z].*)?")
 _BUILD_COUNTER = re.compile(r"^[-_](\d{1,3})(?=$|-[a-z])|-(?:ls|r)(\d{1,6})$")
 """Matches the number of a rebuild in a suffix, as in `21.0.3_9-jre`, `4.0.9-ls250` and `16.3.0-debian-12-r14`."""
+_BUILD_TIME = re.compile(r"-(1[5-9]\d{8})")
+"""Matches a suffix that is a Unix time, as in Red Hat's `9.7-1773204619`."""
 _COMMIT_HASH = re.compile(r"(?<![0-9A-Za-z])g?[0-9a-f]{7,64}(?![0-9A-Za-z])")
 _PRE_RELEASE = re.compile(
     r"(?i)(?<![a-z])(alpha|beta|rc|dev|develop|pre|preview|nightly|snapshot|canary|unstable|pr|sha|commit)(?![a-z])"
@@ -153,5 +155,7 @@ def is_older(tag: str, other_tag: str) -> bool:
 def _build_version(tag: str, prefix: str, precision: int, number: str, suffix: str) -> TagVersion:
     counter = _BUILD_COUNTER.search(suffix)
     build = int(counter[1] or counter[2]) if counter else 0
+    if build_time := _BUILD_TIME.fullmatch(suffix):
+        build = int(build_time[1])
     variant = _COMMIT_HASH.sub("HASH", _BUILD_COUNTER.sub("-BUILD", suffix))
     return TagVersion(tag, (prefix, precision, variant), Version(number), build)
