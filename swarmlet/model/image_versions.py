@@ -118,19 +118,27 @@ def list_newer_versions(current: TagVersion, tags: Iterable[str]) -> list[TagVer
     return sorted(versions, key=lambda version: version.order)
 
 
+def list_successors(current: TagVersion, tags: Iterable[str]) -> list[TagVersion]:
+    """Return the newer versions without those that seem to belong to another scheme, the oldest first."""
+    successors = []
+    previous = current
+    for version in list_newer_versions(current, tags):
+        if not current.is_date and version.number.major > previous.number.major + MAJOR_STEP_MAX:
+            break
+        # A counter does not grow by that many digits. The number is a date, as in `1.20231001.0` beside `1.4.10`.
+        number_pairs = zip(current.number.release[1:], version.number.release[1:], strict=False)
+        if all(len(str(new)) - len(str(old)) <= COUNTER_DIGITS_MAX for old, new in number_pairs):
+            successors.append(version)
+            previous = version
+    return successors
+
+
 def choose_updates(current_tag: str, tags: Iterable[str]) -> dict[UpdateKind, str]:
     """Return the newest tag for each kind of update, from all tags of a repository."""
     current = parse_tag(current_tag)
     if current is None:
         return {}
-    updates = {}
-    previous = current
-    for version in list_newer_versions(current, tags):
-        if not current.is_date and version.number.major > previous.number.major + MAJOR_STEP_MAX:
-            break
-        updates[current.classify_update(version)] = version.tag
-        previous = version
-    return updates
+    return {current.classify_update(version): version.tag for version in list_successors(current, tags)}
 
 
 def classify_update(old_tag: str, new_tag: str) -> UpdateKind:

@@ -9,7 +9,7 @@ from the first look on, or if it is abandoned.
 
 from collections.abc import Collection, Iterable, Sequence
 
-from swarmlet.model.image_versions import TagVersion, is_older, list_newer_versions, parse_tag
+from swarmlet.model.image_versions import TagVersion, is_older, list_newer_versions, list_successors, parse_tag
 from swarmlet.model.updates import ChannelSighting
 
 CHANNEL_TAGS = ("latest", "stable")
@@ -21,21 +21,24 @@ ABANDONED_AFTER_S = 60 * 86_400.0
 
 def select_channels(followed_tags: Iterable[str], listed_tags: Collection[str]) -> list[str]:
     """Return the channels to look up. Without a newer version they decide nothing, and are not worth a request."""
-    if not any(list_newer_versions(current, listed_tags) for current in _parse_tags(followed_tags)):
+    if not any(list_successors(current, listed_tags) for current in _parse_tags(followed_tags)):
         return []
     return [tag for tag in CHANNEL_TAGS if tag in listed_tags]
 
 
 def list_possible_versions(
-    earlier: ChannelSighting | None, followed_tags: Iterable[str], listed_tags: Iterable[str]
+    earlier: ChannelSighting | None, followed_tags: Iterable[str], listed_tags: Collection[str]
 ) -> list[str]:
     """Return the tags to compare with a channel's digest, the newest first."""
     followed_versions = _parse_tags(followed_tags)
+    # The high numbers of an abandoned scheme would use up the lookups.
+    stray_tags = {current: _list_stray_tags(current, listed_tags) for current in followed_versions}
     # A channel is followed from its earlier version on, even after a service has been taken past it.
     earlier_version = earlier.version if earlier else ""
     versions = []
     for version in _parse_tags(listed_tags):
-        relatives = [current for current in followed_versions if _may_stand_for(version, current)]
+        relatives = [current for current in followed_versions if version.shape in _list_shapes(current)]
+        relatives = [current for current in relatives if version.tag not in stray_tags[current]]
         is_reachable = any(not is_older(version.tag, current.tag) for current in relatives)
         is_past_earlier = bool(earlier_version) and not is_older(version.tag, earlier_version)
         if relatives and (is_reachable or is_past_earlier):
@@ -50,7 +53,7 @@ def record_channel(
 ) -> ChannelSighting:
     """Return a channel's sighting with the time since which it has been behind a newer version."""
     version = parse_tag(found.version)
-    if version is None or not list_newer_versions(version, listed_tags):
+    if version is None or not list_successors(version, listed_tags):
         return found
     has_stayed = earlier is not None and earlier.digest == found.digest
     passed_at = earlier.passed_at if earlier and has_stayed else 0.0
@@ -83,10 +86,19 @@ def is_pre_release(tag: str, channel: ChannelSighting | None) -> bool:
     return channel is not None and is_older(channel.version, tag)
 
 
-def _may_stand_for(version: TagVersion, current: TagVersion) -> bool:
-    """Return whether a version has the shape of a service's, or that of its default variant."""
+def _list_shapes(current: TagVersion) -> set[tuple[str, int, str]]:
+    """Return the shape of a service's version, and that of its default variant."""
     prefix, precision, _variant = current.shape
-    return version.shape in (current.shape, (prefix, precision, ""))
+    return {current.shape, (prefix, precision, "")}
+
+
+def _list_stray_tags(current: TagVersion, listed_tags: Collection[str]) -> set[str]:
+    """Return the tags that have higher numbers than a service's version, but belong to another scheme."""
+    stray_versions = set[TagVersion]()
+    for shape in _list_shapes(current):
+        start = current._replace(shape=shape)
+        stray_versions |= set(list_newer_versions(start, listed_tags)) - set(list_successors(start, listed_tags))
+    return {version.tag for version in stray_versions}
 
 
 def _parse_tags(tags: Iterable[str]) -> list[TagVersion]:
