@@ -99,6 +99,7 @@ def judge_probation(inputs: ReconcileInput, deployment: Deployment, record: Requ
         return probation.model_copy(update={"regression": regression}) if can_regress else None
 
     is_in_doubt = _find_failed_job(inputs, deployment, 1) or requests.is_in_doubt(record, Symptom.ERRORS, now)
+    is_in_doubt = is_in_doubt or _is_earlier_update_failing(inputs, deployment)
     if is_in_doubt and now < probation.ends_at + PROLONGED_S_MAX:
         return None
     fields = {"settled_at": now, "request_count": requests.count_requests(record), "needs_trial": False}
@@ -131,6 +132,12 @@ def _has_recovered(
         services = list_named_services(inputs.state, deployment.stack, [regression.service])
         has_symptom = any(_describe_crash_loop(inputs, service) for service in services)
     return not has_symptom and not excuses.is_disturbed(inputs, deployment)
+
+
+def _is_earlier_update_failing(inputs: ReconcileInput, deployment: Deployment) -> bool:
+    """Return whether an update that would settle together with a deployment has a crash loop or a failed job."""
+    updates = inputs.state.list_unsettled_updates(deployment.stack)
+    return any(_find_crash_loop(inputs, update) or _find_failed_job(inputs, update, 1) for update in updates)
 
 
 def _find_crash_loop(inputs: ReconcileInput, deployment: Deployment) -> Regression | None:
