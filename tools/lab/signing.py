@@ -45,11 +45,13 @@ class Repository:
     def pinned(self) -> str:
         return f"{self.name}:1@{self.image['digest']}"
 
-    def push(self, tag: str, version: str = "", environment: Sequence[str] = (), **fields: object) -> Descriptor:
+    def push(
+        self, tag: str, version: str = "", environment: Sequence[str] = (), created: str = "", **fields: object
+    ) -> Descriptor:
         """Push an image. `fields` are set in its manifest."""
         layer = self._blob(f"{OCI}.layer.v1.tar", self._root)
         variables = [f"VERSION={version or tag}", f"OF={self._path}", *environment]
-        return self._manifest(tag, [layer], {"Env": variables}, **fields)
+        return self._manifest(tag, [layer], {"Env": variables}, created, **fields)
 
     def wrap_in_index(self, architectures: Sequence[str] = ("amd64", "arm64")) -> None:
         platforms = [
@@ -89,9 +91,12 @@ class Repository:
         referrer = self._manifest("bundle", [layer], {}, subject=self.image, artifactType=BUNDLE)
         self._put(self.image["digest"].replace(":", "-"), f"{OCI}.index.v1+json", manifests=[referrer])
 
-    def _manifest(self, tag: str, layers: list[Descriptor], config: object, **fields: object) -> Descriptor:
+    def _manifest(
+        self, tag: str, layers: list[Descriptor], config: object, created: str = "", **fields: object
+    ) -> Descriptor:
         root = {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]}
-        content = json.dumps({"architecture": "amd64", "os": "linux", "config": config, "rootfs": root}).encode()
+        description = {"architecture": "amd64", "os": "linux", "config": config, "rootfs": root}
+        content = json.dumps(description | ({"created": created} if created else {})).encode()
         return self._put(
             tag, f"{OCI}.manifest.v1+json", config=self._blob(f"{OCI}.config.v1+json", content), layers=layers, **fields
         )

@@ -229,7 +229,7 @@ class Ingress:
                 exchange.rule.outcomes.count(
                     request.method, exchange.path, exchange.status, took_s, exchange.client.address
                 )
-            if exchange.copy is not None:
+            if exchange.copy is not None and exchange.status < 400:
                 _complete_copy(exchange, exchange.copy)
             is_successful = 200 <= exchange.status < 300 or exchange.status == 304
             is_plain_get = request.method == b"GET" and not request.upgrade

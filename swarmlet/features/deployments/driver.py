@@ -219,6 +219,10 @@ class Driver:
 
         async def stop_when_unneeded() -> None:
             await wait_until(is_unneeded, self._agent.consensus.replica.changed)
+            stored = self._term.state.deployments.get(stack, {}).get(background.deployment.number)
+            probation = stored.value.probation if stored else None
+            if probation is not None and probation.is_open and probation.needs_trial:
+                await background.log(LineKind.PROGRESS, "the trial ends early, since another deployment has begun")
             raise DeploymentMoved
 
         try:

@@ -165,7 +165,7 @@ class _Rehearsal:
         self._planner = planner
         self._key = key
         self._trial_gaps: list[str] = []
-        """The entries of `not_checked` that a complete trial covers. The last one needs live requests."""
+        """The entries of `not_checked` that a complete trial covers. The last one needs live writes."""
         self._new_clone = partial(RehearsalClone, background, planner, key)
         self._clone = self._new_clone()
         self.changes: ReleaseChanges | None = None
@@ -210,7 +210,8 @@ class _Rehearsal:
         trial = Trial(self._background, self._network, self._key, principal, self._clone.overrides)
         result = await trial.run(lambda clone: clone.deploy_planned_release(self._planner), ends_at)
         if result.is_complete:
-            covered = [*self._trial_gaps, NO_SAMPLES] if result.request_count else self._trial_gaps[:-1]
+            covered = self._trial_gaps if result.write_count else self._trial_gaps[:-1]
+            covered = [*covered, NO_SAMPLES] if result.request_count else covered
             self.evidence.not_checked = [text for text in self.evidence.not_checked if text not in covered]
         self.evidence.findings += result.findings
         self.evidence.checked += result.checked

@@ -96,7 +96,7 @@ class RehearsalClone(TemporaryClone):
                 names.append(service.spec.name)
         if not names:
             return ""
-        await self._background.log(LineKind.PROGRESS, f"restarting {', '.join(names)} with the current release")
+        await self._background.log(LineKind.PROGRESS, f"clone: restarting {', '.join(names)} with the current release")
 
         def build(state: ClusterState, _stored: Versioned[Deployment]) -> Transaction:
             snapshot = self._agent.take_snapshot()

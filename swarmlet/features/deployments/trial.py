@@ -27,6 +27,7 @@ from swarmlet.features.deployments.temporary_clone import CLONE_TTL_S, Temporary
 from swarmlet.features.rehearsals.core import comparison
 from swarmlet.features.rehearsals.core.comparison import Measurement, format_names
 from swarmlet.features.rehearsals.core.differences import format_count
+from swarmlet.features.rehearsals.core.live_changes import LiveChanges
 from swarmlet.features.rehearsals.core.mirrored import MirrorComparison
 from swarmlet.features.rehearsals.mirroring import Mirroring
 from swarmlet.features.rehearsals.release_files import ReleaseFileFinder
@@ -66,6 +67,8 @@ class TrialResult:
     not_checked: list[str] = field(default_factory=list)
     is_complete: bool = False
     request_count: int = 0
+    write_count: int = 0
+    """How many of those requests were writes. Only requests that the current release has accepted count."""
 
 
 class Trial:
@@ -88,6 +91,7 @@ class Trial:
         self._stack = background.deployment.stack
         self._control = TemporaryClone(background, key, principal, overrides, CLONE_POLL_S)
         self._candidate = TemporaryClone(background, key, principal, overrides, CLONE_POLL_S)
+        self._live_changes = LiveChanges()
         self._result = TrialResult()
 
     @property
@@ -108,7 +112,7 @@ class Trial:
             describe_data: Returns the data for the clones, if that is not production's present data.
         """
         try:
-            # The control is the older copy. What it lacks can then only excuse the new release, and never accuse it.
+            # The control is the older copy, so the rows that it lacks excuse the new release and never accuse it.
             for clone in (self._control, self._candidate):
                 await self._create(clone, ends_at, describe_data)
                 await clone.wait_for_data()
@@ -161,6 +165,7 @@ class Trial:
             if failure:
                 raise Obstacle(self._control.find_shortage() or "The current release does not run on two clones.")
         first = await self._candidate.measure()
+        await self._measure_control(first)
         await self._log("trial: deploying the new release on one of two clones")
         # It has come up in its rehearsal, so the second clone is the likelier cause of a failure.
         if await deploy(self._candidate):
@@ -177,12 +182,15 @@ class Trial:
             await run_with_background(watch, mirroring.run(), self._run_jobs(specs))
         finally:
             self._result.request_count = requests.request_count
+            self._result.write_count = requests.write_count
 
         self._result.is_complete = True
         duration = format_duration(round(time.monotonic() - began_at))
-        self._result.checked.append(
-            f"a trial of {duration} with {format_count(requests.request_count, 'live request')}"
-        )
+        total = format_count(requests.request_count, "live request")
+        writes = format_count(requests.write_count, "write")
+        self._result.checked.append(f"a trial of {duration} with {total} ({writes})")
+        if refused_labels := requests.list_untried_writes():
+            self._result.not_checked.append(f"{format_names(refused_labels)}, which the clones have not accepted")
         if mirroring.has_diverged:
             self._result.not_checked.append("the data at the end of the trial (the clones have got different writes)")
 
@@ -239,13 +247,14 @@ class Trial:
         control = await self._control.measure(first)
         if control.volumes.keys() != first.volumes.keys():
             raise Obstacle("The two clones do not have the same volumes.")
+        self._live_changes.note(await asyncio.to_thread(comparison.list_differences, first, control))
         return control
 
     async def _find_damage(
         self, first: Measurement, control: Measurement, after: Measurement, known_kinds: Collection[FindingKind]
     ) -> list[Finding]:
         marked = await self._mark_release_files(first, control, after)
-        result = await asyncio.to_thread(comparison.compare_data, first, control, marked)
+        result = await asyncio.to_thread(comparison.compare_data, first, control, marked, None, self._live_changes)
         new_kinds = set(DATA_KINDS).difference(known_kinds)
         return [finding for finding in result.findings if finding.kind in new_kinds]
 

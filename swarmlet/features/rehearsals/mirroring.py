@@ -138,6 +138,8 @@ class Mirroring:
             self._long_polls[request.label] = time.monotonic() + LONG_POLL_PAUSE_S
             return
         if not current.is_success:
+            if request.method != b"GET":
+                self._comparison.note_untried_write(request.label)
             return
         new = await self._new.send(request)
         harm = self._comparison.compare(request.label, current, new)

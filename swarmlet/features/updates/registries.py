@@ -15,8 +15,9 @@ import msgspec
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.transactions import commit_change
+from swarmlet.errors import SwarmletError
 from swarmlet.features.images.catalog.manifests import compute_digest, config_of
-from swarmlet.features.images.catalog.queries import find_manifest
+from swarmlet.features.images.catalog.queries import find_image, find_manifest
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.signing.signatures import ImageUnverified
 from swarmlet.features.images.upstream.client import UpstreamClient
@@ -114,21 +115,30 @@ async def check_repository(
 
 
 async def inspect_change(agent: AgentContext, change: Change) -> None:
-    """Put a new image's manifests into the cluster's cache, and record when it was built. Raises `SwarmletError`."""
+    """Put a new image's manifests into the cluster's cache, and record when it and the old one were built.
+
+    Raises `SwarmletError`.
+    """
     images = agent.get(ImageServices)
     image = change.image
     resolved = await images.resolver.resolve(change.new_name)
     if change.sighting.built_at is not None:
         return
-    built_at = await _read_creation_time(agent, resolved.manifest)
+    build_times = {(image.tag, image.digest): await _read_creation_time(agent, resolved.manifest)}
+    old_image = change.member.image
+    old_manifest = find_image(agent.consensus.replica.state, old_image)
+    if old_manifest is not None:
+        with suppress(SwarmletError):  # its registry may no longer have its configuration
+            build_times[old_image.tag, old_image.digest] = await _read_creation_time(agent, old_manifest)
 
     def build(state: ClusterState) -> Transaction:
         watch = watches.get_watch(state, image.repository)
         sightings = []
         for sighting in watch.sightings:
-            is_plausible = FIRST_IMAGE_AT < built_at <= agent.clocks.now()
+            built_at = build_times.get((sighting.tag, sighting.digest))
+            is_plausible = built_at is not None and FIRST_IMAGE_AT < built_at <= agent.clocks.now()
             inspected = sighting.model_copy(update={"built_at": built_at if is_plausible else 0.0})
-            sightings.append(inspected if sighting.digest == image.digest else sighting)
+            sightings.append(sighting if built_at is None else inspected)
         return _build_watch_write(state, watch.model_copy(update={"sightings": tuple(sightings)}))
 
     await commit_change(agent, build, on_submit=lambda _: None)

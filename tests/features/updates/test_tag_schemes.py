@@ -39,3 +39,17 @@ async def test_tags_of_an_earlier_scheme_do_not_turn_a_pre_release_into_a_releas
     publish(repository, "10.12.0")
 
     assert await list_offers(leader) == ["10.12.0?"]
+
+
+@pytest.mark.parametrize(("created", "messages"), [("2022-06-01", []), ("2023-01-01", ["from 1.3.1 to 1.8.1259"])])
+async def test_an_image_that_is_much_older_than_the_running_one_is_no_update(
+    leader: Leader, repository: Repository, created: str, messages: list[str]
+) -> None:
+    repository.push("1.8.1259", created=f"{created}T00:00:00Z")
+    repository.push("1.3.1", created="2023-03-01T00:00:00Z")
+    await leader.deploy(f"{repository.name}:1.3.1", **MINORS)
+
+    await leader.run()
+
+    assert leader.list_messages() == messages
+    assert any("its number may be wrong" in row["remark"] for row in await leader.list_rows()) == (not messages)

@@ -99,8 +99,9 @@ def judge_probation(inputs: ReconcileInput, deployment: Deployment, record: Requ
         return probation.model_copy(update={"regression": regression}) if can_regress else None
 
     is_in_doubt = _find_failed_job(inputs, deployment, 1) or requests.is_in_doubt(record, Symptom.ERRORS, now)
-    is_in_doubt = is_in_doubt or _is_earlier_update_failing(inputs, deployment)
-    if is_in_doubt and now < probation.ends_at + PROLONGED_S_MAX:
+    # Silence ends a doubt after some time, but a failure that goes on is never called a success.
+    is_failing = record.alert is not None or _is_earlier_update_failing(inputs, deployment)
+    if is_failing or (is_in_doubt and now < probation.ends_at + PROLONGED_S_MAX):
         return None
     fields = {"settled_at": now, "request_count": requests.count_requests(record), "needs_trial": False}
     return probation.model_copy(update=fields)

@@ -23,6 +23,7 @@ from swarmlet.features.rehearsals.core.files import (
     list_written_files,
 )
 from swarmlet.features.rehearsals.core.indexes import compare_indexes
+from swarmlet.features.rehearsals.core.live_changes import LiveChanges
 from swarmlet.features.rehearsals.core.profiles import DatabaseProfile, FileProfile, TableLock, VolumeProfile
 from swarmlet.features.rehearsals.core.rows import Table
 from swarmlet.features.rehearsals.core.tables import compare_tables, list_changed_tables
@@ -96,9 +97,17 @@ class DataComparison(NamedTuple):
 
 
 def compare_data(
-    first: Measurement, second: Measurement, after: Measurement, control: Measurement | None = None
+    first: Measurement,
+    second: Measurement,
+    after: Measurement,
+    control: Measurement | None = None,
+    live_changes: LiveChanges | None = None,
 ) -> DataComparison:
-    """Return the changes by `after` that the current release has not made by `second` or `control`."""
+    """Return the changes by `after` that the current release has not made by `second` or `control`.
+
+    Args:
+        live_changes: In a trial, the edits by its users.
+    """
     first_tables, second_tables, after_tables, control_tables = _index_tables(first, second, after, control or second)
     live_files = list_written_files(first.volumes, second.volumes)
 
@@ -116,7 +125,7 @@ def compare_data(
     ignored_subjects = set()
     may_have_noise = False
     for difference in compare(after_tables, after):
-        if _is_noise(difference, noise):
+        if _is_noise(difference, noise) or (live_changes is not None and live_changes.explain(difference)):
             if difference.kind is not FindingKind.NOTE:
                 ignored_subjects.add(difference.subject)
             continue
@@ -137,6 +146,12 @@ def compare_data(
     if ignored_subjects:
         not_checked.append(f"changes to {format_names(sorted(ignored_subjects))} that the current release makes too")
     return DataComparison(findings, incompatibilities, list(_describe_coverage(first)), not_checked, may_have_noise)
+
+
+def list_differences(first: Measurement, later: Measurement) -> list[Difference]:
+    """Return all differences between two measurements, whatever has caused them."""
+    first_tables, later_tables = _index_tables(first, later)
+    return [*compare_tables(first_tables, later_tables), *compare_files(first.volumes, later.volumes, live_files=())]
 
 
 def list_suspect_files(first: Measurement, second: Measurement, after: Measurement) -> dict[str, list[FileProfile]]:

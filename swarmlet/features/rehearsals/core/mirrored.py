@@ -74,6 +74,7 @@ class MirrorComparison:
         self._counts = defaultdict[str, Counter[Harm | None]](Counter)
         """By the method and the shape of the path. None stands for an answer that is as good."""
         self._written_words = set[bytes]()
+        self._untried_labels = set[str]()
         self._first = data
         for words in list_stored_words(data):
             _learn(self._data_words, words)
@@ -82,6 +83,20 @@ class MirrorComparison:
     def request_count(self) -> int:
         """How many requests were compared."""
         return sum(counts.total() for counts in self._counts.values())
+
+    @property
+    def write_count(self) -> int:
+        """How many of those were writes."""
+        return sum(counts.total() for label, counts in self._counts.items() if not label.startswith("GET "))
+
+    def note_untried_write(self, label: str) -> None:
+        """Record a write that the current release's clone has not accepted, as for lack of a form's token."""
+        if len(self._untried_labels) < SHAPES_MAX:
+            self._untried_labels.add(label)
+
+    def list_untried_writes(self) -> list[str]:
+        """Return the shapes of the writes that were never compared."""
+        return sorted(self._untried_labels - self._counts.keys())
 
     def note_write(self, body: bytes) -> None:
         """Learn the words of a write that both clones have accepted. Pages may show them even if no table does."""

@@ -9,7 +9,7 @@ Invariants:
 from collections.abc import Iterator, Sequence
 
 from swarmlet._util.backoff import Backoff
-from swarmlet.features.updates.core.candidates import Candidate, Group
+from swarmlet.features.updates.core.candidates import Candidate, Change, Group
 from swarmlet.features.updates.core.sources import NotEditable
 from swarmlet.features.updates.core.watches import find_upstream_image, get_watch
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus, Origin, RiskKind
@@ -19,6 +19,7 @@ from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.image_versions import UpdateKind
 from swarmlet.model.objects import Service
 from swarmlet.model.probation import PROBATION_LEVEL, PROBATION_S
+from swarmlet.model.quantities import format_duration
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.model.updates import ATTEMPTS_MAX, STACK_UPDATES, StackUpdates, UpdateAttempt
@@ -29,6 +30,8 @@ TRIAL_S_MAX = 86_400.0
 """How much of its delay an update spends on trial. A day has every nightly job, and two clones are not free."""
 TRIAL_DELAY_S_MIN = 60.0
 """A shorter delay leaves no time for a trial."""
+BUILD_LEAD_S_MAX = 180 * 86_400.0
+"""A newer version may have been built this long before the running one, whose series may still get fixes."""
 RETRY = Backoff(initial_s=900.0, max_s=7 * 86_400.0)
 PASSING_RISKS = (RiskKind.NOT_REHEARSED, RiskKind.LONG_LOCK, RiskKind.CANNOT_BE_UNDONE)
 """The risks that a busy or full server can cause."""
@@ -48,7 +51,20 @@ def find_obstacle(state: ClusterState, stack: StackName, candidate: Candidate) -
         return f"{error}: change it in your files, and deploy them"
     if edits and stack in state.tables[GIT_SOURCES].objects:
         return f"it follows Git: commit {', '.join(sorted(edit.describe() for edit in edits))}"
+    if lead_s := max(_measure_build_lead(state, change) for change in candidate.changes):
+        cause = f"it was built {format_duration(round(lead_s))} before the running image, so its number may be wrong"
+        return f"{cause}: to take it, change it in your files"
     return ""
+
+
+def _measure_build_lead(state: ClusterState, change: Change) -> float:
+    """Return how much earlier a new image was built than the one that it replaces, if that is too much. Else 0."""
+    old = change.member.image
+    for sighting in get_watch(state, old.repository).sightings:
+        if sighting.tag == old.tag and sighting.built_at and change.sighting.built_at:
+            lead_s = sighting.built_at - change.sighting.built_at
+            return lead_s if lead_s > BUILD_LEAD_S_MAX else 0.0
+    return 0.0
 
 
 def find_attempt(state: ClusterState, stack: StackName, candidate: Candidate) -> int | None:

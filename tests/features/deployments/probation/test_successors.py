@@ -21,3 +21,16 @@ def test_update_does_not_settle_in_a_crash_loop_behind_another_deployment() -> N
     site.publish(task, Phase.RUNNING, Health.HEALTHY)
     site.serve()
     assert "has settled" in list_results(site)[0]
+
+
+def test_update_never_settles_while_its_errors_go_on() -> None:
+    site = a_site(service("app:1"))
+    site.update(service("app:2"), change=DataChange.NONE)
+    site.fail_logins(2)
+    site.release(service("app:2"), service("extra:1"))
+
+    for _ in range(20):
+        site.fail_logins()
+        site.serve(after_s=PROBATION_S / 2)
+
+    assert list_results(site) == [] and site.record.alert is not None

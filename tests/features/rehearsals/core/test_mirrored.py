@@ -56,6 +56,17 @@ def test_a_single_error_counts_only_if_the_path_has_not_worked_by_the_end() -> N
     assert list_changes(failure)
 
 
+def test_only_the_writes_that_were_compared_count_as_tried() -> None:
+    comparison = MirrorComparison(Measurement(0, {}))
+    for label in ("POST /form", "POST /login"):
+        comparison.note_untried_write(label)
+    for label in ("GET /vault", "POST /login"):
+        comparison.compare(label, PAGE, PAGE)
+
+    assert (comparison.request_count, comparison.write_count) == (2, 1)
+    assert comparison.list_untried_writes() == ["POST /form"]
+
+
 def test_a_login_lasts_on_a_clone_and_keeps_its_token_against_forgery() -> None:
     sessions = SessionMap()
 
