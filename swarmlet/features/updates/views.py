@@ -12,7 +12,7 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.image_versions import classify_update
 from swarmlet.model.maintenance_window import parse_window
-from swarmlet.model.quantities import format_duration, format_name_list, format_time
+from swarmlet.model.quantities import format_duration, format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.node.config.settings import UpdateSettings
 from swarmlet.workloads.admission.policies.vulnerabilities import get_scan
@@ -174,7 +174,7 @@ class UpdateViews:
             view.remark = f"see 'swarmlet approve {self._stack} {number}'"
         elif stored and stored.value.ripe_at and not stored.value.status.is_outcome:
             view.status = UpdateStatus.SCHEDULED
-            view.remark = f"deployment {number} is tried on clones until {format_time(stored.value.ripe_at, 'minute')}"
+            view.remark = f"deployment {number} is tried on clones first"
         elif status is not None and not status.is_outcome:
             view.status = UpdateStatus.DEPLOYING
             view.remark = f"deployment {number} is {status}"

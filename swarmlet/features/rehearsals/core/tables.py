@@ -3,7 +3,6 @@
 Whatever has gone counts as lost, unless its values are found elsewhere. No name decides that.
 """
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
@@ -24,8 +23,6 @@ from swarmlet.features.rehearsals.core.rows import (
 from swarmlet.features.rehearsals.core.schemas import compare_schemas, describe_incompatibility
 from swarmlet.features.rehearsals.core.values import ValuePair, split_words
 from swarmlet.model.rehearsals import FindingKind
-
-_VERSION_NAME = re.compile("version|revision|migrat|schema|upgrade", re.IGNORECASE)
 
 
 def compare_tables(before: Mapping[str, Table], after: Mapping[str, Table]) -> Iterator[Difference]:
@@ -214,7 +211,7 @@ def _find_version_row(match: TableMatch) -> Row | None:
         has_advanced = is_single_value or all(map(values.is_later_version, changed_pairs.values()))
         # A price or a role can rise too. So the table, the column or the setting must also be named like a version.
         names = [match.old.profile.name, *changed_pairs, *old_row.values()]
-        if changed_pairs and has_advanced and any(map(_VERSION_NAME.search, names)):
+        if changed_pairs and has_advanced and any(map(values.VERSION_NAME.search, names)):
             version_rows.append(old_row)
     return version_rows[0] if len(version_rows) == 1 and match.old.is_complete else None
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+VERSION_NAME = re.compile("version|revision|migrat|schema|upgrade", re.IGNORECASE)
 _DECIMAL = re.compile(r"-?\d+\.\d+")
 _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d")
 _UUID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
@@ -39,7 +40,10 @@ def is_preserved(pair: ValuePair, *, has_new_type: bool) -> bool:
 
 
 def is_later_version(pair: ValuePair) -> bool:
-    """Return whether a value has advanced like a version number or the time of a migration."""
+    """Return whether a value has advanced like a version or the time of a migration, or has only such changed keys."""
+    if pair.old.startswith("{"):
+        with suppress(ValueError, RecursionError):
+            return _has_only_later_versions(json.loads(pair.old), json.loads(pair.new))
     is_version = all(_VERSION.fullmatch(text) for text in pair)
     is_time = all(_TIMESTAMP.match(text) for text in pair)
     return (is_version or is_time) and _list_numbers(pair.new) > _list_numbers(pair.old)
@@ -72,6 +76,12 @@ def _is_subset(old: object, new: object) -> bool:
     if isinstance(old, dict) and isinstance(new, dict):
         return all(key in new and _is_subset(value, new[key]) for key, value in old.items())
     return old == new
+
+
+def _has_only_later_versions(old: object, new: object, name: str = "") -> bool:
+    if isinstance(old, dict) and isinstance(new, dict):
+        return all(key in new and _has_only_later_versions(value, new[key], key) for key, value in old.items())
+    return old == new or (bool(VERSION_NAME.search(name)) and is_later_version(ValuePair(str(old), str(new))))
 
 
 def _list_numbers(text: str) -> list[int]:

@@ -381,3 +381,22 @@ def test_release_that_ignores_its_volume_is_found(tmp_path: Path, script: str, s
 
     assert [finding.subject for finding in find_abandoned_volumes(first, second, after, ["data"])] == subjects
     assert not list(find_abandoned_volumes(first, second, after, []))
+
+
+@pytest.mark.parametrize(
+    ("new", "is_harmless"),
+    [
+        ('{"name": "a", "app": {"version": "4.1.0"}, "added": 1}', True),
+        ('{"name": "b", "app": {"version": "4.1.0"}}', False),
+        ('{"name": "a", "app": {"version": "4.0.2"}}', False),
+        ('{"app": {"version": "4.1.0"}}', False),
+    ],
+    ids=["advanced", "beside a change", "gone back", "beside a loss"],
+)
+def test_a_version_may_advance_within_a_document(tmp_path: Path, new: str, is_harmless: bool) -> None:
+    old = '{"name": "a", "app": {"version": "4.0.3"}}'
+    volume = Volume(tmp_path, sql=f"INSERT INTO settings VALUES ('worker', '{old}');")
+
+    comparison = volume.migrate(f"UPDATE settings SET value = '{new}' WHERE name = 'worker'")
+
+    assert (not list_risks(comparison)) == is_harmless
