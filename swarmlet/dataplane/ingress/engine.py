@@ -229,7 +229,7 @@ class Ingress:
                 exchange.rule.outcomes.count(
                     request.method, exchange.path, exchange.status, took_s, exchange.client.address
                 )
-            if exchange.copy is not None and exchange.status < 400:
+            if exchange.copy is not None:
                 _complete_copy(exchange, exchange.copy)
             is_successful = 200 <= exchange.status < 300 or exchange.status == 304
             is_plain_get = request.method == b"GET" and not request.upgrade
@@ -321,6 +321,7 @@ def _complete_copy(exchange: HttpExchange, copy: RequestCopy) -> None:
         service=backend.service.partition(".")[2],
         port=backend.port,
         age_s=0.0,
+        was_accepted=exchange.status < 400,
         label=f"{request.method.decode()} {exchange.rule.outcomes.find_shape(exchange.path).decode()}",
         method=request.method,
         authority=request.authority,

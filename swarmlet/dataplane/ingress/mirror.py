@@ -40,6 +40,8 @@ class MirroredRequest(NamedTuple):
     body: bytes
     set_cookies: tuple[bytes, ...]
     """The `Set-Cookie` headers of production's response."""
+    was_accepted: bool
+    """Whether that response was a success or a redirect."""
 
     def __repr__(self) -> str:
         return f"MirroredRequest({self.label})"

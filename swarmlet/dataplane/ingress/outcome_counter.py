@@ -25,7 +25,8 @@ TIMED_BODY_BYTES_MAX = 64 << 10
 OTHER_SHAPE = b"/..."
 WRITE_METHODS = frozenset({b"POST", b"PUT", b"PATCH", b"DELETE"})
 COUNTED_METHODS = WRITE_METHODS | {b"GET"}
-REFUSAL_STATUSES = frozenset({400, 401, 403, 404, 405, 413, 415, 419, 422})
+REFUSAL_STATUSES = frozenset({400, 401, 403, 413, 415, 419, 422})
+"""Without 404 and 405, since a page that stays open may call an endpoint that a release has rightly dropped."""
 GATEWAY_STATUSES = frozenset({502, 503, 504})
 CLIENT_CLOSED = 499
 ABANDONED_AFTER_S = 4.0

@@ -24,12 +24,13 @@ from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Backgroun
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import Obstacle
 from swarmlet.features.deployments.temporary_clone import CLONE_TTL_S, TemporaryClone
+from swarmlet.features.rehearsals.backlog import Backlog
 from swarmlet.features.rehearsals.core import comparison
 from swarmlet.features.rehearsals.core.comparison import Measurement, format_names
 from swarmlet.features.rehearsals.core.differences import format_count
-from swarmlet.features.rehearsals.core.live_changes import LiveChanges
+from swarmlet.features.rehearsals.core.live_changes import LiveChanges, list_neglected_tables
 from swarmlet.features.rehearsals.core.mirrored import MirrorComparison
-from swarmlet.features.rehearsals.mirroring import Mirroring
+from swarmlet.features.rehearsals.mirroring import Copy, Mirroring
 from swarmlet.features.rehearsals.release_files import ReleaseFileFinder
 from swarmlet.model.access import Principal
 from swarmlet.model.clones import CloneAllowance
@@ -91,6 +92,7 @@ class Trial:
         self._stack = background.deployment.stack
         self._control = TemporaryClone(background, key, principal, overrides, CLONE_POLL_S)
         self._candidate = TemporaryClone(background, key, principal, overrides, CLONE_POLL_S)
+        self._backlog = Backlog(self._agent, network, self._stack)
         self._live_changes = LiveChanges()
         self._result = TrialResult()
 
@@ -111,13 +113,17 @@ class Trial:
             known_kinds: The harms that the rehearsal has found, and that someone has accepted.
             describe_data: Returns the data for the clones, if that is not production's present data.
         """
-        try:
+
+        async def try_release() -> None:
             # The control is the older copy, so the rows that it lacks excuse the new release and never accuse it.
-            for clone in (self._control, self._candidate):
-                await self._create(clone, ends_at, describe_data)
-                await clone.wait_for_data()
+            control = await self._copy_data(self._control, ends_at, describe_data)
+            candidate = await self._copy_data(self._candidate, ends_at, describe_data)
             supervisors = (self._control.supervise(), self._candidate.supervise(), self._yield_to_drains())
-            await run_with_background(self._compare_releases(deploy, ends_at, known_kinds), *supervisors)
+            comparing = self._compare_releases(deploy, (control, candidate), ends_at, known_kinds)
+            await run_with_background(comparing, *supervisors)
+
+        try:
+            await run_with_background(try_release(), self._backlog.run())
         except TRANSIENT_ERRORS:
             raise
         except SwarmletError as error:
@@ -126,6 +132,14 @@ class Trial:
             cause = str(error) if isinstance(error, Obstacle) else "See the deployment's log."
             self._result.not_checked.append(f"the trial, which has ended early. {cause}")
         return self._result
+
+    async def _copy_data(self, clone: TemporaryClone, ends_at: float, describe_data: DescribeData | None) -> Copy:
+        await self._create(clone, ends_at, describe_data)
+        await clone.wait_for_data()
+        if describe_data:
+            return Copy(clone.name, clone.record.data_at)
+        # A copy of live data is of the moment of its last pass.
+        return Copy(clone.name, max(clone.record.data_at, self._agent.clocks.now() - CLONE_POLL_S))
 
     async def _create(self, clone: TemporaryClone, ends_at: float, describe_data: DescribeData | None) -> None:
         """Begin to clone the stack. The first clone replaces all earlier ones of the deployment."""
@@ -160,7 +174,9 @@ class Trial:
                 if node is not None and node.value.drain is not None:
                     raise Obstacle(f"Node {node.value.name} is being drained.")
 
-    async def _compare_releases(self, deploy: DeployRelease, ends_at: float, known: Collection[FindingKind]) -> None:
+    async def _compare_releases(
+        self, deploy: DeployRelease, copies: tuple[Copy, Copy], ends_at: float, known: Collection[FindingKind]
+    ) -> None:
         for failure in await run_all(self._control.start_current_release(), self._candidate.start_current_release()):
             if failure:
                 raise Obstacle(self._control.find_shortage() or "The current release does not run on two clones.")
@@ -173,13 +189,12 @@ class Trial:
 
         specs = SourceCluster(self._state, self._agent.vault).decrypt_services(self._candidate.name)
         requests = await asyncio.to_thread(MirrorComparison, first)
-        clones = (self._control.name, self._candidate.name)
-        mirroring = Mirroring(self._agent, self._network, self._stack, specs, clones, requests)
+        mirroring = Mirroring(self._agent, self._network, specs, copies, requests)
         await self._log("trial: sending copies of the live requests to both clones")
         began_at = time.monotonic()
         try:
             watch = self._watch(first, requests, mirroring, ends_at, known)
-            await run_with_background(watch, mirroring.run(), self._run_jobs(specs))
+            await run_with_background(watch, mirroring.run(self._backlog), self._run_jobs(specs, first, mirroring))
         finally:
             self._result.request_count = requests.request_count
             self._result.write_count = requests.write_count
@@ -270,11 +285,17 @@ class Trial:
         change = "keeps crashing under the live requests"
         return [Finding(kind=FindingKind.BREAKS_REQUESTS, subject=name, change=change) for name in sorted(names)]
 
-    async def _run_jobs(self, specs: Mapping[str, ServiceSpec]) -> None:
+    async def _run_jobs(self, specs: Mapping[str, ServiceSpec], first: Measurement, mirroring: Mirroring) -> None:
         """Run each scheduled job once under the current release, and then under the new one."""
         names = [name for name, spec in specs.items() if spec.job and spec.job.schedule]
         self._result.not_checked += [f"the job {name}" for name in names]
+
+        async def measure_both() -> list[Measurement]:
+            async with mirroring.is_idle:
+                return await run_all(self._control.measure(first), self._candidate.measure(first))
+
         for name in names:
+            before = await measure_both()
             try:
                 # A job that fails in a clone anyway, as for lack of a network, shows nothing.
                 if await self._control.run_command([name], shows_output=False):
@@ -284,8 +305,13 @@ class Trial:
                 continue  # an exclusive job cannot be run by request
             self._result.not_checked.remove(f"the job {name}")
             self._result.checked.append(f"the job {name}")
-            if failure:
-                change = f"fails ({failure}), but not under the current release"
+            change = f"fails ({failure}), but not under the current release" if failure else ""
+            if not failure:
+                pairs = zip(before, await measure_both(), strict=True)
+                changes = [await asyncio.to_thread(comparison.list_differences, *pair) for pair in pairs]
+                if tables := list_neglected_tables(*changes):
+                    change = f"succeeds, but no longer updates {format_names(tables)}"
+            if change:
                 self._result.findings.append(Finding(kind=FindingKind.BREAKS_REQUESTS, subject=name, change=change))
 
     async def _log(self, line: str) -> None:

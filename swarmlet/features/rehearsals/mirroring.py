@@ -1,4 +1,4 @@
-"""Fetch copies of a stack's live requests from the ingress, and send them to the two clones of a trial.
+"""Send copies of a stack's live requests to the two clones of a trial.
 
 Requests go only to those clones' tasks, and no redirect is followed. Nothing here logs or stores any part of one.
 """
@@ -6,30 +6,34 @@ Requests go only to those clones' tasks, and no redirect is followed. Nothing he
 import asyncio
 import time
 from collections.abc import Mapping
-from contextlib import suppress
+from typing import NamedTuple
 
-from swarmlet._util.channel import run_all
 from swarmlet.api.agent_context import AgentContext
-from swarmlet.cluster.transport import CallFailed, PeerNetwork
+from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport.proxy_protocol import encode_proxy_header
-from swarmlet.dataplane.ingress.mirror import MirroredRequest, merge_mirrored
+from swarmlet.dataplane.ingress.mirror import MirroredRequest
 from swarmlet.dataplane.ingress.samples import RESPONSE_S_MAX
-from swarmlet.features.rehearsals.core.mirrored import Answer, MirrorComparison, SessionMap
+from swarmlet.features.rehearsals.backlog import Arrival, Backlog
+from swarmlet.features.rehearsals.core.mirrored import DENIAL_STATUSES, Answer, MirrorComparison, SessionMap
 from swarmlet.features.rehearsals.routing import CLIENT_ADDRESS, RESPONSE_TIMEOUT_S
 from swarmlet.features.rehearsals.task_http import CloneClient, TaskResponse
-from swarmlet.model.ids import Address, NodeId, StackName
-from swarmlet.model.observed import Liveness
+from swarmlet.model.ids import Address, StackName
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.network.routing.stats_rpc import MIRRORED_REQUESTS, SampleQuery
 
-PAUSE_S = 2.0
-PAUSE_PER_NODE_S = 0.1
+REPEAT_DELAY_S = 2.0
 SEND_S_MAX = 15.0
-"""How long the reads of one collection may take, and how long its writes. The rest is dropped for both clones."""
+"""How long the reads of one batch may take, and how long its writes. The rest is dropped for both clones."""
 LONG_POLL_PAUSE_S = 600.0
 """How long a read is left out after the current release has kept it waiting. That may also have been a cold start."""
 DROPPED_HEADERS = frozenset({b"accept-encoding", b"if-none-match", b"if-modified-since", b"content-length"})
 """Without these, a response has a body that can be compared."""
+
+
+class Copy(NamedTuple):
+    """A clone, and the Unix time of its data."""
+
+    clone: StackName
+    copied_at: float
 
 
 class _Recipient:
@@ -73,17 +77,14 @@ class Mirroring:
         self,
         agent: AgentContext,
         network: PeerNetwork,
-        stack: StackName,
         specs: Mapping[str, ServiceSpec],
-        clones: tuple[StackName, StackName],
+        copies: tuple[Copy, Copy],
         comparison: MirrorComparison,
     ) -> None:
-        """Prepare a mirror to `clones`: the one with the current release, and the one with the new release."""
-        self._agent = agent
-        self._network = network
-        self._stack = stack
+        """Prepare a mirror to `copies`: the older one with the current release, and the one with the new release."""
         self._specs = specs
-        clients = (CloneClient(agent.take_snapshot, network, clone) for clone in clones)
+        self._current_at, self._new_at = (copy.copied_at for copy in copies)
+        clients = (CloneClient(agent.take_snapshot, network, copy.clone) for copy in copies)
         self._current, self._new = (_Recipient(client, specs) for client in clients)
         self._comparison = comparison
         self._long_polls: dict[str, float] = {}
@@ -93,67 +94,58 @@ class Mirroring:
         self.has_diverged = False
         """Whether a write may have had an effect only under the new release, so that the data cannot be compared."""
 
-    async def run(self) -> None:
+    async def run(self, backlog: Backlog) -> None:
         """Mirror requests until cancelled. Raises `SwarmletError` if a clone cannot be reached."""
         while True:
-            requests = await self._collect()
+            arrivals = await backlog.take()
             async with self.is_idle:
-                await self._send_collection(requests)
-            await asyncio.sleep(PAUSE_S + PAUSE_PER_NODE_S * len(self._agent.consensus.replica.state.nodes))
+                await self.send_batch(arrivals)
 
-    async def _collect(self) -> list[MirroredRequest]:
-        snapshot = self._agent.take_snapshot()
-        stored = snapshot.state.stacks.get(self._stack)
-
-        async def fetch(node: NodeId) -> list[MirroredRequest]:
-            observed = snapshot.observed.nodes.get(node)
-            if stored and observed and observed.serves_ingress and observed.liveness is Liveness.ALIVE:
-                with suppress(CallFailed):
-                    return await self._network.call(node, MIRRORED_REQUESTS, SampleQuery(self._stack, stored.created))
-            return []
-
-        return merge_mirrored(await run_all(*map(fetch, snapshot.state.nodes)))
-
-    async def _send_collection(self, requests: list[MirroredRequest]) -> None:
+    async def send_batch(self, arrivals: list[Arrival]) -> None:
         """Send requests in their order. Slow reads take no time from the writes, on which later requests depend."""
         self._long_polls = {label: until for label, until in self._long_polls.items() if until > time.monotonic()}
         read_s = write_s = 0.0
-        for request in requests:
-            if request.service not in self._specs or request.label in self._long_polls:
+        for at, request in arrivals:
+            is_served = all(clone.client.has_service(request.service) for clone in (self._current, self._new))
+            if request.service not in self._specs or not is_served or request.label in self._long_polls:
                 continue
             began_at = time.monotonic()
-            if request.method == b"GET" and read_s < SEND_S_MAX:
-                await self._send(request)
+            if request.method == b"GET" and read_s < SEND_S_MAX and at >= self._new_at:
+                await self._send_read(request)
                 read_s += time.monotonic() - began_at
-            elif request.method != b"GET" and write_s < SEND_S_MAX:
-                await self._send(request)
+            elif request.method != b"GET" and write_s < SEND_S_MAX and at >= self._current_at:
+                # The later copy already has the writes from between the two.
+                await (self._send_write(request) if at >= self._new_at else self._current.send(request))
                 write_s += time.monotonic() - began_at
 
-    async def _send(self, request: MirroredRequest) -> None:
-        if not (self._current.client.has_service(request.service) and self._new.client.has_service(request.service)):
-            return
-        # The new release gets only what the current one accepts. Any change of its data then has a counterpart there.
+    async def _send_read(self, request: MirroredRequest) -> None:
         current = await self._current.send(request)
-        if request.method == b"GET" and current.took_s >= RESPONSE_S_MAX:
+        if current.took_s >= RESPONSE_S_MAX:
             self._long_polls[request.label] = time.monotonic() + LONG_POLL_PAUSE_S
             return
+        if not current.is_success and current.status not in DENIAL_STATUSES:
+            return
+        is_file = b"." in request.target.partition(b"?")[0].rpartition(b"/")[2]
+        if self._comparison.compare(request.label, current, await self._new.send(request), is_file=is_file):
+            # A read can be repeated, which tells a cold cache or a slower worker from a fault.
+            await asyncio.sleep(REPEAT_DELAY_S)
+            answers = await self._current.send(request), await self._new.send(request)
+            self._comparison.compare(request.label, *answers, is_file=is_file, is_repeat=True)
+
+    async def _send_write(self, request: MirroredRequest) -> None:
+        # The new release gets only what the current one accepts. Any change of its data then has a counterpart there.
+        current = await self._current.send(request)
         if not current.is_success:
-            if request.method != b"GET":
+            if request.was_accepted:
                 self._comparison.note_untried_write(request.label)
             return
         new = await self._new.send(request)
-        harm = self._comparison.compare(request.label, current, new)
-        if request.method != b"GET":
-            # Only one clone may have known the session, and the other has sent its client to the login page.
-            is_turned_away = bool(current.location) and current.location.split("/")[:2] != new.location.split("/")[:2]
-            self.has_diverged |= is_turned_away and new.is_success
-            if new.status == current.status and not new.asks_for_login:
-                self._comparison.note_write(request.body)
-        elif harm is not None:
-            # A read can be repeated, which tells a cold cache from a fault.
-            current = await self._current.send(request)
-            new = await self._new.send(request)
-            self._comparison.compare(request.label, current, new)
+        self._comparison.compare(request.label, current, new)
+        # Only one clone may have known the session, and the other has sent its client to the login page.
+        is_turned_away = bool(current.location) and current.location.split("/")[:2] != new.location.split("/")[:2]
+        self.has_diverged |= is_turned_away and new.is_success
+        if new.status == current.status and not new.asks_for_login:
+            self._comparison.note_write(request.body)
 
 
 def _read_body(response: TaskResponse) -> bytes | None:

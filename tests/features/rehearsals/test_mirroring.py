@@ -12,9 +12,10 @@ import pytest
 
 from lab.ports import a_free_port
 from swarmlet.api.agent_context import ClusterSnapshot
-from swarmlet.dataplane.ingress.mirror import BODY_BYTES_MAX, MirroredRequest
+from swarmlet.dataplane.ingress.mirror import BODY_BYTES_MAX
 from swarmlet.dataplane.ingress.samples import RESPONSE_S_MAX
 from swarmlet.features.rehearsals import mirroring
+from swarmlet.features.rehearsals.backlog import Backlog
 from swarmlet.features.rehearsals.core.comparison import Measurement
 from swarmlet.features.rehearsals.core.mirrored import MirrorComparison
 from swarmlet.features.sessions import node_sessions
@@ -71,23 +72,22 @@ class Site:
     new: Application
     mirror: mirroring.Mirroring
     comparison: MirrorComparison
-    collection_count: int = 0
+    backlog: Backlog
+    port: int
 
     async def ask(self, path: str, method: str = "GET", *fields: str, body: bytes = b"") -> bytes:
         return await self.served.ask(a_request(path, method, HOST, *fields) + body, b"ok")
 
-    async def mirror_requests(self) -> None:
-        """Run the mirror until it has sent one collection."""
-        self.collection_count = 0
-        with suppress(EndOfRound):
-            await self.mirror.run()
+    async def mirror_requests(self, at: float = 3000) -> None:
+        self.collect(at)
+        await self.mirror.send_batch(await self.backlog.take())
+
+    def collect(self, at: float) -> None:
+        requests = self.served.ingress.collect_mirrored(SHOP, 0)
+        self.backlog.add([request._replace(port=self.port) for request in requests], at)
 
     def list_findings(self) -> list[str]:
         return [f"{finding.subject} {finding.change}" for finding in self.comparison.list_findings(is_final=True)]
-
-
-class EndOfRound(Exception):
-    pass
 
 
 def describe_clones(node: Any) -> ClusterSnapshot:
@@ -120,20 +120,13 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         served = await resources.enter_async_context(an_ingress(to=[production_address]))
         served.ingress.collect_mirrored(SHOP, 0)
 
-        async def collect() -> list[MirroredRequest]:
-            created.collection_count += 1
-            if created.collection_count > 1:
-                raise EndOfRound
-            return [request._replace(port=port) for request in served.ingress.collect_mirrored(SHOP, 0)]
-
         leader: Any = SimpleNamespace(take_snapshot=lambda: snapshot, consensus=agent.consensus)
         specs = {"web": ServiceSpec(name="web", template=a_template())}
         comparison = MirrorComparison(Measurement(0, {}))
-        mirror = mirroring.Mirroring(leader, network, SHOP, specs, (CURRENT, NEW), comparison)
-        monkeypatch.setattr(mirror, "_collect", collect)
-        monkeypatch.setattr(mirroring, "PAUSE_S", 0.0)
-        created = Site(served, production, current, new, mirror, comparison)
-        yield created
+        copies = mirroring.Copy(CURRENT, copied_at=1000), mirroring.Copy(NEW, copied_at=2000)
+        mirror = mirroring.Mirroring(leader, network, specs, copies, comparison)
+        monkeypatch.setattr(mirroring, "REPEAT_DELAY_S", 0.0)
+        yield Site(served, production, current, new, mirror, comparison, Backlog(leader, network, SHOP), port)
 
 
 def encode_chunked(body: bytes) -> bytes:
@@ -158,11 +151,12 @@ async def test_a_body_that_has_waited_for_100_continue_reaches_both_clones(site:
 async def test_a_chunked_body_is_mirrored_whole_or_not_at_all(site: Site, size_bytes: int, copy_count: int) -> None:
     body = b"x" * size_bytes
     await site.ask("/upload", "POST", "Transfer-Encoding: chunked", body=encode_chunked(body))
+    await site.ask("/")
 
     await site.mirror_requests()
 
     assert site.production.received[0].partition(b"\r\n\r\n")[2].count(b"x") == size_bytes
-    assert [request.partition(b"\r\n\r\n")[2] == body for request in site.new.received] == [True] * copy_count
+    assert [request.partition(b"\r\n\r\n")[2] == body for request in site.new.received[:-1]] == [True] * copy_count
 
 
 def require_login(cookie_name: bytes, token: bytes) -> Respond:
@@ -209,3 +203,43 @@ async def test_a_long_poll_does_not_keep_other_requests_from_the_clones(
 
     assert site.current.list_paths() == ["/poll", "/notes", "/notes"]
     assert site.new.list_paths() == ["/notes", "/notes"]
+
+
+async def test_each_clone_gets_the_writes_that_its_data_lacks(site: Site) -> None:
+    for at in (500, 1500, 2500):
+        await site.ask(f"/{at}", "POST", "Content-Length: 0")
+        site.collect(at)
+
+    await site.mirror_requests()
+
+    assert (site.current.list_paths(), site.new.list_paths()) == (["/1500", "/2500"], ["/2500"])
+
+
+def lack(*paths: bytes) -> Respond:
+    async def respond(request: bytes) -> bytes:
+        return REFUSED.replace(b"401", b"404") if request.split()[1] in paths else OK
+
+    return respond
+
+
+@pytest.mark.parametrize(
+    ("extension", "absent_from_current", "absent_from_new", "findings"),
+    [
+        ("", "", "7 8 9", ["GET /previews/# is not found (6 of 12 live requests)"]),
+        ("", "", "1 2 3 4 5 6 7 8 9", []),
+        (".js", "", "7 8 9", []),
+        ("", "4 5 6", "7 8 9", []),
+    ],
+    ids=["never made", "dropped endpoint", "old scripts", "other ids"],
+)
+async def test_a_record_that_only_the_new_release_lacks_is_a_finding(
+    site: Site, extension: str, absent_from_current: str, absent_from_new: str, findings: list[str]
+) -> None:
+    for clone, numbers in ((site.current, absent_from_current), (site.new, absent_from_new)):
+        clone.respond = lack(*(f"/previews/{number}{extension}".encode() for number in numbers.split()))
+    for number in range(1, 10):
+        await site.ask(f"/previews/{number}{extension}")
+
+    await site.mirror_requests()
+
+    assert site.list_findings() == findings

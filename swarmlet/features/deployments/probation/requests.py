@@ -182,7 +182,8 @@ def _has_lasted(record: RequestRecord, shape: ShapeRecord, episode: Episode, thr
     if episode.symptom is Symptom.REFUSALS:
         # A page that was loaded before the release may send what the new one rightly refuses.
         has_written = any(other.is_write and other.recent.successes for other in record.shapes.values())
-        return not has_written and span_s >= REFUSED_S
+        has_outlasted_pages = not good_count and span_s >= LASTING_S and episode.occasion_count >= OCCASIONS_MIN
+        return has_outlasted_pages or (not has_written and span_s >= REFUSED_S)
 
     if span_s >= LASTING_S and (not episode.good_count or episode.occasion_count >= OCCASIONS_MIN):
         return True

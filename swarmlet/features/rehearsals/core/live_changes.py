@@ -6,12 +6,13 @@ differed there at any time.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from swarmlet.features.rehearsals.core.differences import Difference
 from swarmlet.model.rehearsals import FindingKind
 
 ITEMS_MAX = 200_000
+JOB_ROWS_MIN = 3
 AMOUNT_FACTOR = 2
 """Rows outside a sample are only counted, so the new release may differ in this many times as many."""
 
@@ -40,6 +41,20 @@ class LiveChanges:
         items = self._items.get(scope, set())
         amount_max = max(len(items), AMOUNT_FACTOR * self._amounts[scope])
         return bool(difference.items) and difference.items <= items and difference.amount <= amount_max
+
+
+def list_neglected_tables(current: Sequence[Difference], new: Sequence[Difference]) -> list[str]:
+    """Return the tables whose rows a job has updated under the current release, and not under the new one.
+
+    Deletions are left out, since a release may keep old rows for longer.
+    """
+    amounts = Counter[str]()
+    for difference in current:
+        if not difference.is_removal and not difference.volume:
+            table, _ = _find_scope(difference)
+            amounts[table] = max(amounts[table], difference.amount)
+    new_tables = {_find_scope(difference)[0] for difference in new}
+    return sorted(table for table, amount in amounts.items() if amount >= JOB_ROWS_MIN and table not in new_tables)
 
 
 def _find_scope(difference: Difference) -> tuple[str, bool]:

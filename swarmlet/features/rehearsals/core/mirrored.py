@@ -1,7 +1,8 @@
 """Compare how two clones answer the same live requests: one with the current release, and one with the new release.
 
 A difference counts only where the current release has succeeded. Pages that the current release has served may ask for
-files and endpoints that the new one has rightly dropped, so 404 and other complaints about a request are no finding.
+files and endpoints that the new one has rightly dropped. So 404 counts only on an endpoint that the new release still
+serves, and other complaints about a request are no finding.
 """
 
 import re
@@ -24,6 +25,9 @@ SLOW_S = 1.0
 SLOW_FACTOR = 5
 CERTAIN_COUNT = 3
 """After this many harmful answers, and hardly any others, a trial need not go on."""
+LASTING_SHARE_MIN = 0.1
+"""A harm that repeats itself counts from this share of a shape's requests, as if it hits only logged-in users."""
+DENIAL_STATUSES = (401, 403, 404)
 _FORGERY_COOKIE = re.compile(rb"(?i)[cx]srf")
 
 
@@ -58,6 +62,7 @@ class Harm(Enum):
 
     ERROR = "ends with a server error"
     REFUSAL = "is refused"
+    ABSENCE = "is not found"
     CONTENT = "no longer shows the stored data"
     SLOWNESS = f"takes over {SLOW_FACTOR} times as long"
 
@@ -73,6 +78,10 @@ class MirrorComparison:
         self._data_words = set[bytes]()
         self._counts = defaultdict[str, Counter[Harm | None]](Counter)
         """By the method and the shape of the path. None stands for an answer that is as good."""
+        self._lasting_counts = defaultdict[str, Counter[Harm]](Counter)
+        """The same, for the reads that have shown a harm twice."""
+        self._reversed_counts = Counter[str]()
+        """The reads that only the new release has allowed. They show that the clones' rows have other ids."""
         self._written_words = set[bytes]()
         self._untried_labels = set[str]()
         self._first = data
@@ -108,23 +117,49 @@ class MirrorComparison:
         """Return the columns in which only the current release has stored the writes."""
         return find_dropped_writes(self._written_words, self._first, control, after)
 
-    def compare(self, label: str, current: Answer, new: Answer) -> Harm | None:
-        """Record the answers to one request, and return the harm in the new release's, if any."""
-        if not current.is_success or (label not in self._counts and len(self._counts) >= SHAPES_MAX):
+    def compare(
+        self, label: str, current: Answer, new: Answer, *, is_file: bool = False, is_repeat: bool = False
+    ) -> Harm | None:
+        """Record the answers to one request, and return the harm in the new release's, if any.
+
+        Args:
+            is_file: Whether the path has an extension, and so may be that of a script or a picture of the release.
+            is_repeat: Whether it is a read that has just shown a harm.
+        """
+        if label not in self._counts and len(self._counts) >= SHAPES_MAX:
             return None
-        harm = self._find_harm(current, new)
+        if not current.is_success:
+            if current.status in DENIAL_STATUSES and new.is_success and label in self._counts:
+                self._reversed_counts[label] += 1
+            return None
+        may_be_absent = label.startswith("GET ") and not is_file
+        harm = Harm.ABSENCE if new.status == 404 and may_be_absent else self._find_harm(current, new)
         if harm is not None or new.is_success:
             self._counts[label][harm] += 1
+        if harm is not None and is_repeat:
+            self._lasting_counts[label][harm] += 1
         return harm
 
     def list_findings(self, *, is_final: bool) -> Iterator[Finding]:
-        """Yield a finding for each shape that mostly shows a harm. Before the end, only the certain ones count."""
+        """Yield a finding for each shape that shows a harm. Before the end, only the certain ones count."""
         for label, counts in sorted(self._counts.items()):
-            for harm, count_min in _COUNTS_MIN.items():
-                required_count = count_min if is_final else CERTAIN_COUNT
-                if counts[harm] >= required_count and counts[harm] > 2 * counts[None]:
+            for harm in Harm:
+                required_count = _COUNTS_MIN.get(harm, CERTAIN_COUNT) if is_final else CERTAIN_COUNT
+                is_usual = counts[harm] >= required_count and counts[harm] > 2 * counts[None]
+                # An endpoint that is never found has been dropped, together with the pages that ask for it.
+                is_usual = is_usual and harm is not Harm.ABSENCE
+                if is_usual or self._is_lasting(label, harm):
                     change = f"{harm.value} ({counts[harm]:,} of {counts.total():,} live requests)"
                     yield Finding(kind=FindingKind.BREAKS_REQUESTS, subject=label, change=change)
+
+    def _is_lasting(self, label: str, harm: Harm) -> bool:
+        """Return whether some of a shape's reads show a harm whenever they are sent, while others work."""
+        counts = self._counts[label]
+        lasting_count = self._lasting_counts[label][harm]
+        # Rows with other ids make any page differ, and make each clone deny some requests.
+        if harm is Harm.CONTENT or lasting_count <= CERTAIN_COUNT * self._reversed_counts[label]:
+            return False
+        return counts[None] > 0 and lasting_count >= max(CERTAIN_COUNT, LASTING_SHARE_MIN * counts[None])
 
     def _find_harm(self, current: Answer, new: Answer) -> Harm | None:
         if not new.status or new.status >= 500:

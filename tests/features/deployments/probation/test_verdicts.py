@@ -113,6 +113,18 @@ def test_refusals_count_only_while_nobody_can_write(site: Site, other_write_coun
     assert symptom_of(site) is symptom
 
 
+@pytest.mark.parametrize(("success_count", "symptom"), [(0, Symptom.REFUSALS), (1, None)])
+def test_a_write_that_is_refused_for_ten_minutes_counts_unless_a_reloaded_page_has_succeeded(
+    site: Site, success_count: int, symptom: Symptom
+) -> None:
+    site.serve(outcome("POST /notes", 1), outcome(LOGIN, success_count))
+
+    for _ in range(12):
+        site.serve(outcome(LOGIN, refusals=1), after_s=60)
+
+    assert symptom_of(site) is symptom
+
+
 def test_errors_around_the_loss_of_a_node_are_not_blamed(site: Site) -> None:
     site.serve(outcome(LOGIN, errors=3), after_s=requests.LASTING_S)
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.features.rehearsals.core.comparison import compare_data, list_differences
-from swarmlet.features.rehearsals.core.live_changes import LiveChanges
+from swarmlet.features.rehearsals.core.live_changes import LiveChanges, list_neglected_tables
 from tests.features.rehearsals.core.test_comparison import Volume, list_risks
 
 COUNTER = "CREATE TABLE ids (name TEXT, number INT); INSERT INTO ids VALUES ('issue', {}), ('file', 1);"
@@ -48,3 +48,29 @@ def test_an_edit_excuses_no_loss_and_no_other_row(tmp_path: Path, further_change
     (blame,) = list_blames(tmp_path, further_change)
 
     assert blame.startswith(risk)
+
+
+SEND = "UPDATE users SET bio = 'reminded' WHERE id < 5"
+
+
+@pytest.mark.parametrize(
+    ("current_job", "new_job", "tables"),
+    [
+        (SEND, "", ["users"]),
+        (SEND, "UPDATE users SET posts = 1 WHERE id < 3", []),
+        ("DELETE FROM users WHERE id < 9", "", []),
+        ("UPDATE settings SET value = 'now' WHERE name = 'key'", "", []),
+    ],
+    ids=["idle", "another column", "longer retention", "heartbeat"],
+)
+def test_a_job_that_no_longer_updates_rows_is_found(
+    tmp_path: Path, current_job: str, new_job: str, tables: list[str]
+) -> None:
+    changes = []
+    for name, job in (("control", current_job), ("candidate", new_job)):
+        (tmp_path / name).mkdir()
+        volume = Volume(tmp_path / name)
+        volume.change(job)
+        changes.append(list_differences(*volume.measurements))
+
+    assert list_neglected_tables(*changes) == tables

@@ -56,6 +56,23 @@ def test_a_single_error_counts_only_if_the_path_has_not_worked_by_the_end() -> N
     assert list_changes(failure)
 
 
+@pytest.mark.parametrize(
+    ("guest_count", "is_repeated", "is_found"), [(20, True, True), (20, False, False), (99, True, False)]
+)
+def test_a_page_that_is_slow_for_members_alone_is_a_finding(
+    guest_count: int, is_repeated: bool, is_found: bool
+) -> None:
+    comparison = MirrorComparison(Measurement(0, {}))
+    slow = PAGE._replace(took_s=12)
+    for _ in range(guest_count):
+        comparison.compare("GET /", PAGE, PAGE)
+    for _ in range(3):
+        comparison.compare("GET /", PAGE, slow)
+        comparison.compare("GET /", PAGE, slow if is_repeated else PAGE, is_repeat=True)
+
+    assert bool(list(comparison.list_findings(is_final=False))) == is_found
+
+
 def test_only_the_writes_that_were_compared_count_as_tried() -> None:
     comparison = MirrorComparison(Measurement(0, {}))
     for label in ("POST /form", "POST /login"):
