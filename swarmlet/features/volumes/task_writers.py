@@ -179,7 +179,7 @@ class VolumeWriters:
         if cgroup:
             return str(cgroup)
         task = runner.task_state.task_id
-        raise StorageError(f"task {task} has no cgroup to freeze it with: rootless Podman needs cgroup v2")
+        raise StorageError(f"task {task} has just ended, or has no cgroup to freeze (rootless Podman needs cgroup v2)")
 
 
 def _running_container(runner: TaskRunner) -> ContainerId | None:
