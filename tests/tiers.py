@@ -82,7 +82,7 @@ AREAS = {
     "deployments": "automatic_restore "
     "clones conversions dashboard_deployments deploy_snapshots deployments everyday_deploys "
     "interrupted_restores password_changes rehearsal risks undo",
-    "rehearsals": "rehearsal rehearsal_outcomes rehearsal_verdicts rehearsed_upgrades",
+    "rehearsals": "rehearsal rehearsal_outcomes rehearsal_verdicts rehearsed_code_volumes rehearsed_upgrades",
     "diagnosis": "deaths diagnose",
     "git": "git gitea risks sops_builds tutorial",
     "images": "blob_transfer builds built_applications disk_growth image_backups image_commands image_faults pulls "
@@ -102,7 +102,7 @@ AREAS = {
     "sessions": "sessions",
     "stacks": "applications benchmarks ci_examples message_queue observation plan project_commands rollouts",
     "templates": "templates",
-    "updates": "dashboard_updates updates",
+    "updates": "adoption_updates dashboard_updates probation updates",
     "volumes": "data host_paths snapshot_sets volume_commands volume_faults volume_operations volume_safety "
     "volume_soak",
 }

@@ -1,8 +1,10 @@
 """Updates that pass their rehearsal and do harm later, with real containers behind the ingress."""
 
 import http.client
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +16,7 @@ from tests.system.test_updates import AT_ONCE, WITHIN_S, Lab, start_lab
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
 COOKIE = "session=sesame-4711"
+TOKEN = "token-that-no-program-stores"
 INSTALL = "[ -e /data/notes ] || { mkdir /data/notes; for n in 1 2 3; do echo note $n >/data/notes/$n; done; }"
 NOTES = """#!/bin/sh
 [ "$HTTP_COOKIE" = "COOKIE" ] || exec printf 'HTTP/1.0 401 No\\r\\n\\r\\n'
@@ -58,7 +61,8 @@ def deploy_notes(lab: Lab, stack: str, **extension: Any) -> None:
 def write_note(lab: Lab, stack: str) -> int:
     connection = http.client.HTTPConnection(lab.agent.host.address, 80, timeout=10)
     with suppress(OSError, http.client.HTTPException), closing(connection):
-        connection.request("POST", "/cgi-bin/notes", b"private words\n", {"Host": f"{stack}.test", "Cookie": COOKIE})
+        headers = {"Host": f"{stack}.test", "Cookie": COOKIE, "Authorization": f"Bearer {TOKEN}"}
+        connection.request("POST", "/cgi-bin/notes", b"private words\n", headers)
         return connection.getresponse().status
     return 0
 
@@ -72,7 +76,12 @@ def keep_writing_until(lab: Lab, stack: str, status: str) -> Any:
 
 
 def list_clones(lab: Lab) -> list[str]:
-    return [stack["name"] for stack in lab.agent.get("/v1/stacks")["items"] if stack["purpose"]]
+    return [stack["name"] for stack in lab.agent.get("/v1/stacks")["items"] if stack["purpose"] == "rehearsal"]
+
+
+def list_files_with(text: str, directory: Path) -> list[str]:
+    argv = ["grep", "--recursive", "--files-with-matches", "--devices=skip", "--fixed-strings", text, str(directory)]
+    return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=120).stdout.split()
 
 
 def test_an_update_whose_writes_fail_is_rolled_back_and_does_not_return(lab: Lab) -> None:
@@ -123,6 +132,8 @@ def test_damage_after_an_update_is_found_on_clones_and_its_alert_restores_the_da
 def test_a_trial_holds_an_update_that_fails_logged_in_writes_and_a_later_one_replaces_it(lab: Lab) -> None:
     lab.cli("cluster", "settings", "set", "updates.delay=60s")
     deploy_notes(lab, "tried", auto_update="minor")
+    lab.cli("preview", "create", "tried", "bystander")
+    previewed_notes = lab.cli("exec", "bystander.web", "ls", "/data/notes")
     publish_notes(lab, "tried:1.1", write=FAILED_WRITE)
     lab.list_updates("tried")
 
@@ -141,4 +152,7 @@ def test_a_trial_holds_an_update_that_fails_logged_in_writes_and_a_later_one_rep
     assert replaced["status"] == "superseded"
     assert any("live requests" in text for text in update["rehearsal"]["checked"])
     assert not any("seen none" in text for text in update["rehearsal"]["not_checked"])
+    assert lab.cli("exec", "bystander.web", "ls", "/data/notes") == previewed_notes
+    assert list_files_with(TOKEN, lab.agent.host.directory) == []
+    assert list_files_with("private words", lab.agent.host.directory), "the search does reach the volumes"
     eventually("the clones are gone", lambda: not list_clones(lab), 60)

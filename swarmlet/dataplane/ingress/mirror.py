@@ -18,9 +18,9 @@ LEASE_S = 30.0
 """How long requests are copied after a collection."""
 BODY_BYTES_MAX = 512 << 10
 COLLECTION_BYTES_MAX = 1 << 20
-READS_MAX = 10
+READS_MAX = 60
 WRITES_MAX = 30
-"""The limits for one collection. Writes get more room, since later requests depend on them."""
+"""The limits for one collection. All reads of one page view fit, so that the leader can choose among them."""
 
 
 class MirroredRequest(NamedTuple):

@@ -5,21 +5,24 @@ are collected from before the data is copied, and while the clones are busy. Not
 """
 
 import asyncio
-from collections import deque
+import random
+from collections import Counter, deque
 from contextlib import suppress
 from typing import NamedTuple
 
 from swarmlet._util.channel import run_all
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.transport import CallFailed, PeerNetwork
-from swarmlet.dataplane.ingress.mirror import READS_MAX, WRITES_MAX, MirroredRequest, merge_mirrored
+from swarmlet.dataplane.ingress.mirror import WRITES_MAX, MirroredRequest, merge_mirrored
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.observed import Liveness
 from swarmlet.network.routing.stats_rpc import MIRRORED_REQUESTS, SampleQuery
 
 PAUSE_S = 2.0
 PAUSE_PER_NODE_S = 0.1
-BATCH_SIZE = READS_MAX + WRITES_MAX
+CHOSEN_READS_MAX = 12
+"""How many reads of one collection are sent."""
+BATCH_SIZE = CHOSEN_READS_MAX + WRITES_MAX
 REQUESTS_MAX = 10 * BATCH_SIZE
 BYTES_MAX = 4 << 20
 
@@ -50,10 +53,10 @@ class Backlog:
     def add(self, requests: list[MirroredRequest], now: float) -> None:
         """Keep one collection's requests as far as there is room. Reads get less, since nothing depends on them."""
         size_bytes = sum(arrival.request.size_bytes for arrival in self._arrivals)
-        keeps_reads = len(self._arrivals) < BATCH_SIZE
-        for request in requests:
+        chosen_indexes = _choose_reads(requests) if len(self._arrivals) < BATCH_SIZE else set()
+        for index, request in enumerate(requests):
             has_room = len(self._arrivals) < REQUESTS_MAX and size_bytes + request.size_bytes <= BYTES_MAX
-            if has_room and (keeps_reads or request.method != b"GET"):
+            if has_room and (index in chosen_indexes or request.method != b"GET"):
                 self._arrivals.append(Arrival(now - request.age_s, request))
                 size_bytes += request.size_bytes
                 self._has_requests.set()
@@ -78,3 +81,15 @@ class Backlog:
             return []
 
         return merge_mirrored(await run_all(*map(fetch, snapshot.state.nodes)))
+
+
+def _choose_reads(requests: list[MirroredRequest]) -> set[int]:
+    """Return the indexes of reads of as many shapes as possible. The first ones would be the same in each page view."""
+    indexes = [index for index, request in enumerate(requests) if request.method == b"GET"]
+    random.shuffle(indexes)
+    counts = Counter[str]()
+    ranks = {}
+    for index in indexes:
+        counts[requests[index].label] += 1
+        ranks[index] = counts[requests[index].label]
+    return set(sorted(indexes, key=ranks.__getitem__)[:CHOSEN_READS_MAX])

@@ -15,7 +15,7 @@ from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.dataplane.ingress.mirror import BODY_BYTES_MAX
 from swarmlet.dataplane.ingress.samples import RESPONSE_S_MAX
 from swarmlet.features.rehearsals import mirroring
-from swarmlet.features.rehearsals.backlog import Backlog
+from swarmlet.features.rehearsals.backlog import CHOSEN_READS_MAX, Backlog
 from swarmlet.features.rehearsals.core.comparison import Measurement
 from swarmlet.features.rehearsals.core.mirrored import MirrorComparison
 from swarmlet.features.sessions import node_sessions
@@ -243,3 +243,13 @@ async def test_a_record_that_only_the_new_release_lacks_is_a_finding(
     await site.mirror_requests()
 
     assert site.list_findings() == findings
+
+
+async def test_the_last_request_of_a_page_view_is_mirrored_too(site: Site) -> None:
+    for number in range(40):
+        await site.ask(f"/assets/{number}.js")
+    await site.ask("/api/inbox")
+
+    await site.mirror_requests()
+
+    assert site.new.list_paths()[-1] == "/api/inbox" and len(site.new.received) == CHOSEN_READS_MAX
