@@ -90,6 +90,9 @@ REVIEWED = {
     "node.blocked_attempts": (Rpc, VOTER),
     "node.port_stats": (Rpc, VOTER),
     "node.sampled_urls": (Rpc, VOTER),
+    "node.mirrored_requests": (Rpc, VOTER),
+    # Only from nodes that serve the ingress, which could as well fail the requests that they report.
+    "deployments.report-outcomes": (Rpc, MEMBER),
     "deployments.examine": (Rpc, VOTER),
     "deployments.watch": (Rpc, VOTER),
     "node.retry": (Rpc, VOTER),

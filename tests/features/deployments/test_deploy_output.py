@@ -22,6 +22,8 @@ def test_report_has_the_verdict_first_and_risks_before_notes() -> None:
 
     assert list(format_rehearsal("shop", build_report(evidence), is_brief=True)) == [
         "Rehearsal of shop: NEEDS APPROVAL. The release loses data.",
+        "Data would be deleted. Approve only if the release notes announce that, or if you do not need it. "
+        "A restore brings it back, but loses all later writes.",
         "  ! orders       deleted: 1 of 9 rows",
         "    users.phone  added",
         "Downtime: about 31 s. migrate took 27 s.",
@@ -45,4 +47,8 @@ def test_incomplete_report_claims_no_downtime_and_no_rollback() -> None:
 
     lines = list(format_rehearsal("shop", report, is_brief=True))
 
-    assert lines == ["Rehearsal of shop: COULD NOT BE REHEARSED. No network.", "  It crashed."]
+    assert lines == [
+        "Rehearsal of shop: COULD NOT BE REHEARSED. No network.",
+        "It is not known what the release does to your data. Remove the cause, rather than approve it untested.",
+        "  It crashed.",
+    ]

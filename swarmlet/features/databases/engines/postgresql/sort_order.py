@@ -158,7 +158,7 @@ run_alone() {
 }
 record() {
   as_server sh -c 'printf "%s\n" "$2" >"$1.new" && sync "$1.new" && mv -f "$1.new" "$1" && sync "${1%/*}"' \
-    swarmlet "$file" "$1"
+    record "$file" "$1"
 }
 record_new_cluster() {
   tries=0
