@@ -28,7 +28,7 @@ from swarmlet.features.scanning.planning import build_scan_request, has_referrer
 from swarmlet.features.scanning.problems import find_shortage
 from swarmlet.features.scanning.schema import DatabaseImportRequest, DatabasePartView, ScanRequest
 from swarmlet.model.access import Permission
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import ServiceId, stack_of
 from swarmlet.model.images import is_pushed, owning_stack
 from swarmlet.model.policy import CLUSTER_SCOPE, VulnerabilityAction
 from swarmlet.model.scans import DATABASE_AGE_MAX_S, ScanReport, ScanStatus, Severity
@@ -45,6 +45,8 @@ def list_scans(snapshot: ClusterSnapshot, call: Call[None, VulnerabilityQuery]) 
     vulnerability_id = call.query.vulnerability.upper()
     rows = []
     for service, images in sorted(vulnerabilities.list_running_images(snapshot.state).items()):
+        if snapshot.state.is_temporary_clone(stack_of(service)):
+            continue  # a trial still runs the image that an update has replaced
         for image in images:
             row = _summarize(snapshot, image, service)
             scan = vulnerabilities.get_scan(snapshot.state, image)
