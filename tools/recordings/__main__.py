@@ -8,7 +8,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-from lab.earlier import check_out
 from recordings import RECORDINGS, ROOT, surface
 from recordings.changelog import LATER_SURFACE, load_recorded_names
 from recordings.formats import collect_schema
@@ -55,12 +54,11 @@ def record_version() -> None:
         sys.exit("\n".join(problems))
 
     commit = _git("rev-parse", "--short=9", "HEAD")
-    release = check_out(commit)
-    source = release.configs.parent
-    environment = {**os.environ, "PYTHONPATH": str(source / "tools")}
+    # The working tree has that commit's code, and unlike a release it has the libraries that the recording needs.
+    environment = {**os.environ, "PYTHONPATH": str(ROOT / "tools")}
     with tempfile.TemporaryDirectory() as scratch:
-        argv = [release.program.with_name("python"), "-c", RECORD, Path(scratch, commit)]
-        subprocess.run(argv, cwd=source, env=environment, timeout=RECORD_TIMEOUT_S, check=True)
+        argv = [sys.executable, "-c", RECORD, Path(scratch, commit)]
+        subprocess.run(argv, cwd=ROOT, env=environment, timeout=RECORD_TIMEOUT_S, check=True)
         shutil.copytree(Path(scratch, commit), RECORDINGS / commit)
 
     shutil.rmtree(RECORDINGS / DRAFT, ignore_errors=True)
