@@ -4,8 +4,9 @@ import ctypes
 import os
 
 MFD_CLOEXEC = 1
+SYS_PIDFD_SEND_SIGNAL = 424
 SYS_PIDFD_OPEN = 434
-"""The same on every architecture. The C library has a function for it only since glibc 2.36."""
+"""The same on every architecture. The C library has functions for them only since glibc 2.36."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -18,6 +19,11 @@ def memfd_create(name: str) -> int:
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that becomes readable when a process exits, and is closed on exec. Raises `OSError`."""
     return _check(_libc.syscall(ctypes.c_long(SYS_PIDFD_OPEN), ctypes.c_long(pid), ctypes.c_long(0)))
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    """Send a signal to the process of a descriptor. Raises `OSError`."""
+    _check(_libc.syscall(*map(ctypes.c_long, (SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0))))
 
 
 def _check(result: int) -> int:

@@ -140,7 +140,7 @@ class ExclusiveLeases:
                 # The expiry is `KILL_S` early, so that the task is dead by the time its lease really ends.
                 expires_at = requested_at + task.template.lease_s - KILL_S
                 # Write the lease file before telling the node loop. The loop may start the container at once, and the
-                # lease guard inside the container exits if the file shows no valid lease.
+                # lease guard kills it if the file shows no valid lease.
                 await asyncio.to_thread(self._lease_files.write, task.id, expires_at)
                 self._node_loop.extend_lease(task.id, expires_at - boot_clock_s())
         except (SwarmletError, TimeoutError, OSError) as error:

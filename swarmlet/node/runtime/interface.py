@@ -65,8 +65,8 @@ EXEC_OUTPUT_BYTES_MAX = 64 * 1024
 STOPPED_WITH_HOST = "stopped when its host shut down"
 """The exit reason of a run that a host shutdown ended. Its exit code does not tell whether it finished its work."""
 
-LEASE_EXPIRED_EXIT_CODE = 75
-"""Exit code of an exclusive task's container when its lease has expired (EX_TEMPFAIL)."""
+LEASE_EXPIRED_EXIT_CODE = 137
+"""Exit code of a container whose guard has killed it because its lease has expired. It is that of any SIGKILL."""
 
 
 class ContainerState(StrEnum):

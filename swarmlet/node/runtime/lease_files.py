@@ -19,7 +19,7 @@ LEASES_DIR = "leases"
 
 
 def boot_clock_s() -> float:
-    """Return the seconds since boot, including suspend. Guards read the same clock from /proc/uptime."""
+    """Return the seconds since boot, including suspend."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -80,9 +80,9 @@ class LeaseFiles(TaskDirectories):
         self._boot_id = BOOT_ID.read_text().strip()
 
     def prepare(self, task: TaskId) -> None:
-        """Create a task's lease directory, which is mounted before the first lease is granted."""
+        """Create a task's lease directory, which marks its container as leased before the first lease is granted."""
         self.directory_for(task).mkdir(parents=True, exist_ok=True)
-        self.directory_for(task).chmod(0o755)  # the guard runs as the container's user
+        self.directory_for(task).chmod(0o755)  # a container's user namespace must reach its ticket
 
     def write(self, task: TaskId, until_s: float) -> None:
         """Store a task's lease expiry, in seconds since boot."""

@@ -198,8 +198,8 @@ def _list_volume_settings(spec: ServiceSpec, mount: Mount, *, is_deploy: bool) -
 def check_volume_leases(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a service that needs a lease on a volume but shares the host's PID namespace.
 
-    Its task must be killed before another node takes the volume over. A guard does that by running as the container's
-    PID 1, which needs a PID namespace of its own.
+    Its task must be killed before another node takes the volume over. A guard does that by killing the container's
+    PID 1, which ends the other processes only in a PID namespace of their own.
     """
     for id_, spec in _services_to_check(review):
         leased = next((mount for mount in spec.template.mounts if mount.needs_lease), None)

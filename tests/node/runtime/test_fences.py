@@ -4,6 +4,8 @@ import os
 import signal
 import socket
 from asyncio import to_thread
+from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from tests.node.runtime.conftest import NODE
 from tests.node.runtime.podman_service import PodmanService
 from tests.node.runtime.runtime_builders import RuntimeHarness, a_spec, create_and_start, eventually, inspect_container
+from tests.node.runtime.test_guard import list_guards
 
 pytestmark = pytest.mark.engine
 
@@ -52,6 +55,7 @@ class Host:
     world: RuntimeHarness
     engine: PodmanService
     state_dir: Path
+    cleanup: ExitStack
 
     def lease(self, task: TaskId, seconds: float) -> None:
         LeaseFiles(self.state_dir / LEASES_DIR).write(task, boot_clock_s() + seconds)
@@ -65,14 +69,16 @@ class Host:
         server = Server(id_, spec.task, ((await inspect_container(self.world.runtime, id_)).address, port))
         await server.wait_until(self.world.runtime, accepts=True)
         if is_leased:
-            with self.engine.client() as client:
-                os.kill(client.containers.get(id_).attrs["State"]["Pid"], signal.SIGSTOP)
+            for pid in list_guards(id_):
+                os.kill(pid, signal.SIGSTOP)
+                self.cleanup.callback(os.kill, pid, signal.SIGCONT)
         return server
 
 
 @pytest.fixture
-def host(podman: RuntimeHarness, podman_engine: PodmanService, tmp_path: Path) -> Host:
-    return Host(podman, podman_engine, tmp_path / "state-test")
+def host(podman: RuntimeHarness, podman_engine: PodmanService, tmp_path: Path) -> Iterator[Host]:
+    with ExitStack() as cleanup:
+        yield Host(podman, podman_engine, tmp_path / "state-test", cleanup)
 
 
 async def test_a_task_is_cut_off_when_its_lease_ends_without_its_guard_or_agent(host: Host) -> None:

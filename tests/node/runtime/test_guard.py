@@ -2,7 +2,9 @@
 
 import asyncio
 import fcntl
+import os
 import signal
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +15,6 @@ from swarmlet.model.exclusive import KILL_S
 from swarmlet.model.ids import TaskId
 from swarmlet.node.runtime.interface import LEASE_EXPIRED_EXIT_CODE, ContainerFailed, ContainerId, ContainerState
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles, boot_clock_s
-from swarmlet.node.runtime.podman.guard import LeaseGuard, is_dynamically_linked
 from swarmlet.node.runtime.process import supervisor
 from tests.node.runtime.podman_service import PodmanService
 from tests.node.runtime.runtime_builders import (
@@ -164,18 +165,65 @@ async def test_killing_the_guard_kills_the_task(
     assert await ended(podman, container_id) == 137
 
 
-async def test_guards_of_two_tasks_sleep_on_different_pipes(podman: RuntimeHarness, tmp_path: Path) -> None:
-    script = "busybox stat -L -c '%F %d:%i' /proc/1/fd/3"
-    pipes = set()
-    for container_id in [await leased(podman, tmp_path, 60, f"{script}; exec sleep 600") for _ in range(2)]:
+async def wait_for_lines(world: RuntimeHarness, container_id: ContainerId) -> list[str]:
+    await ended(world, container_id)
+    return texts(await all_lines(world.runtime, container_id))
 
-        async def has_printed(container_id: ContainerId = container_id) -> bool:
-            return bool(await all_lines(podman.runtime, container_id))
 
-        await eventually(has_printed)
-        pipes.update(texts(await all_lines(podman.runtime, container_id)))
+async def test_a_lease_changes_nothing_that_a_program_can_see(podman: RuntimeHarness, tmp_path: Path) -> None:
+    script = "echo $$; tr '\\0' '\\n' </proc/1/environ | grep -v HOSTNAME= | sort; grep ^Sig[IB] /proc/1/status"
+    environment = {"discovery.type": "single-node", "my-setting": "on", "until": "mine"}
 
-    assert [pipe.split()[0] for pipe in pipes] == ["fifo", "fifo"]
+    plain = await create_and_start(podman, a_spec(podman, script, environment=environment))
+    guarded = await leased(podman, tmp_path, 60, script, environment=environment)
+
+    lines = await wait_for_lines(podman, guarded)
+    assert lines[0] == "1" and "discovery.type=single-node" in lines
+    assert lines == await wait_for_lines(podman, plain)
+
+
+async def test_nobody_else_can_start_a_leased_container(podman: RuntimeHarness, tmp_path: Path) -> None:
+    container_id = await leased(podman, tmp_path, 60, "echo ran")
+    await ended(podman, container_id)
+    runtime: Any = podman.runtime
+
+    with pytest.raises(ContainerFailed):
+        await runtime.engine.start_container(container_id)
+    assert await wait_for_lines(podman, container_id) == ["ran"]
+
+    await runtime.start(container_id)
+    assert await wait_for_lines(podman, container_id) == ["ran", "ran"]
+
+
+def list_guards(container_id: ContainerId) -> list[int]:
+    commands = {int(path.parent.name): path for path in Path("/proc").glob("[0-9]*/cmdline")}
+    pids = []
+    for pid, path in commands.items():
+        with suppress(OSError):
+            command = path.read_text()
+            pids += [pid] if "guard_process" in command and container_id in command else []
+    return pids
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+async def test_a_guard_outlasts_a_request_to_end_and_is_replaced_after_a_kill(
+    podman: RuntimeHarness, tmp_path: Path, number: int
+) -> None:
+    container_id = await leased(podman, tmp_path, 60, STUBBORN)
+    for pid in list_guards(container_id):
+        os.kill(pid, number)
+
+    async def has_new_guard() -> bool:
+        podman.runtime.move_fences()
+        return bool(list_guards(container_id))
+
+    if number == signal.SIGKILL:
+        await eventually(lambda: asyncio.sleep(0, not list_guards(container_id)))
+        await eventually(has_new_guard)
+    await lease_ends_in(podman, tmp_path, container_id, 1)
+
+    assert await ended(podman, container_id) == LEASE_EXPIRED_EXIT_CODE
+    await eventually(lambda: asyncio.sleep(0, not list_guards(container_id)))
 
 
 def test_a_task_that_locks_its_lease_file_does_not_block_the_agent(tmp_path: Path) -> None:
@@ -210,19 +258,6 @@ def test_leases_of_deleted_tasks_are_removed(tmp_path: Path) -> None:
     leases.remove_all_except({TaskId("two")})
 
     assert [path.name for path in (tmp_path / "leases").iterdir()] == ["two"]
-
-
-def test_missing_static_busybox_error_has_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path))
-
-    with pytest.raises(ContainerFailed, match="apt-get install busybox-static"):
-        LeaseGuard(tmp_path / "guard", tmp_path / "leases").install()
-
-
-@pytest.mark.needs("busybox-static")
-def test_dynamically_linked_program_is_detected() -> None:
-    assert is_dynamically_linked(Path("/bin/sh").resolve())
-    assert not is_dynamically_linked(Path("/bin/busybox"))
 
 
 def test_both_guards_use_the_same_exit_code_for_an_expired_lease() -> None:

@@ -210,6 +210,14 @@ class PodmanEngine:
             "initialise a container", lambda client: _container_handle(client, container).init(), container
         )
 
+    async def abandon_start(self, container: str) -> None:
+        """Make a container that is set up count as exited. The engine does not notice if its process is killed."""
+        await self._write(
+            "stop a container",
+            lambda client: _container_handle(client, container).stop(timeout=0, ignore=True),
+            container,
+        )
+
     async def start_container(self, container: str) -> None:
         """Start a container. Starting a running container is not an error."""
         await self._pool.run(

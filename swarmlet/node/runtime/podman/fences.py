@@ -1,6 +1,6 @@
 """Cuts off a leased task's network in the kernel when its lease ends.
 
-The lease guard, the container's init process, kills a task whose lease has expired, but only once it gets CPU time.
+The lease guard, a process on the host, kills a task whose lease has expired, but only once it gets CPU time.
 When a host resumes after a long pause, the task may run first and acknowledge a write that its successor never sees.
 A fence is a firewall rule that drops all packets after a deadline, and so depends on no process.
 

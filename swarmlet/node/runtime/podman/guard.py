@@ -1,135 +1,121 @@
-"""The lease guard: PID 1 of an exclusive task's container, which exits when the lease expires.
+"""Gives each run of a leased container a guard (`guard_process`), which kills it when the lease expires.
 
-The kernel kills a container's processes when PID 1 exits, so fencing needs no working agent, engine or supervisor.
-Every start of the container goes through the guard, which runs nothing without a lease.
+The guard is outside the container, so the program has the same PID, environment, signals and input as without a lease.
 
-- The guard is the container's init. It is mounted read-only with a static busybox and the lease directory, so it needs
-  nothing from the image.
-- It checks the lease four times a second without forking, so a PID limit cannot block it. Pausing the container or
-  suspending the host also stops the task.
-- It sleeps by reading its own anonymous pipe, that of an empty here-document. Tasks share nothing that they can write.
-- It looks the command up in the image's PATH itself, because busybox would prefer its own program of that name.
-- It forwards signals to the task and exits with the task's exit code.
+- The guard begins between the container's set-up and its program's first instruction.
+- The container mounts a *ticket*, an empty directory that exists only during such a start. So the engine refuses every
+  other start, as by an administrator, or by a request that has timed out.
+- A guard that has been killed is replaced at the next renewal.
 """
 
-import shutil
+import fcntl
+import os
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
+import structlog
+
+import swarmlet
 from swarmlet.model.ids import TaskId
-from swarmlet.node.runtime.interface import LEASE_EXPIRED_EXIT_CODE, ContainerFailed
-from swarmlet.node.runtime.lease_files import EXPIRY_FILE, replace_file
+from swarmlet.node.runtime.interface import ContainerFailed
+from swarmlet.node.runtime.lease_files import LeaseFiles
+from swarmlet.node.runtime.podman import guard_process
 from swarmlet.node.runtime.podman.container_spec import read_only_bind_mount
+from swarmlet.node.runtime.podman.state_cache import ContainerObservation
 
-CONTAINER_MOUNT_DIR = "/run/swarmlet"
-PT_INTERP = 3
-"""The type of the ELF segment that names a dynamic linker."""
+TICKET_TARGET = "/dev/.swarmlet-lease"
+"""In the container's own tmpfs, so it leaves no trace in the root file system, and works if that is read-only."""
+START_TIMEOUT_S = 30.0
 
-SCRIPT = f"""\
-#!{CONTAINER_MOUNT_DIR}/guard/busybox sh
-leased() {{
-  read -r boot until 2>/dev/null <{CONTAINER_MOUNT_DIR}/lease/{EXPIRY_FILE} || return 1
-  read -r here </proc/sys/kernel/random/boot_id
-  read -r up rest </proc/uptime
-  [ "$boot" = "$here" ] && [ "${{up%.*}}${{up#*.}}" -lt "$until" ]
-}}
-ended() {{
-  read -r line 2>/dev/null </proc/$task/stat || return 0
-  line=${{line##*) }}
-  [ "${{line%% *}}" = Z ]
-}}
-start() {{
-  case $1 in */*) exec "$@" ;; esac
-  IFS=: && set -f && _name=$1 && shift
-  for _directory in $PATH; do
-    [ -f "$_directory/$_name" ] && [ -x "$_directory/$_name" ] && exec -a "$_name" "$_directory/$_name" "$@"
-  done
-  echo "$_name: executable file not found in PATH" >&2
-  exit 127
-}}
-[ "$1" = -- ] && shift
-leased || exit {LEASE_EXPIRED_EXIT_CODE}
-exec 5<<END
-END
-exec 3<>/proc/self/fd/5 5<&- 4<&0
-start "$@" <&4 3<&- 4<&- &
-task=$!
-exec 4<&-
-for name in TERM INT HUP QUIT USR1 USR2 WINCH; do
-  trap "kill -$name $task 2>/dev/null" $name
-done
-while leased; do
-  if ended; then
-    wait $task
-    exit $?
-  fi
-  read -r -t 0.25 line <&3
-done
-exit {LEASE_EXPIRED_EXIT_CODE}
-"""
-"""The guard's shell script, which receives the task's command as its arguments.
-
-- `leased` reads a boot id and an expiry time in centiseconds from the lease file. Dropping the decimal point from the
-  uptime gives the current time in the same unit.
-- `ended` tests whether the task's process is gone or a zombie (state Z, which follows the name in parentheses).
-- `start` runs its arguments as a command. It searches the PATH itself, since busybox would prefer its own programs.
-- Descriptor 5 is the pipe of an empty here-document. Descriptor 3 reopens it for writing too, so it never reaches its
-  end, and reading it with a timeout sleeps without forking.
-- Descriptor 4 passes standard input to the task.
-"""
+log = structlog.get_logger()
 
 
-class LeaseGuard:
-    """Installer of the init script that kills an exclusive task when its lease expires."""
+class LeaseGuards:
+    """The guards of one node's leased containers."""
 
-    def __init__(self, folder: Path, leases: Path) -> None:
-        """`folder` receives the guard's files; `leases` is this node's lease directory."""
-        self._folder = folder
+    def __init__(self, leases: LeaseFiles, folder: Path) -> None:
+        """`folder` is that of `leases`."""
         self._leases = leases
-        self._installed = False
+        self._folder = folder
+        self._thread = ThreadPoolExecutor(1, "lease-guards")
+        self._pending_check: Future[None] | None = None
 
-    def install(self) -> None:
-        """Write the files of the init script that enforces leases. Blocks; raises `ContainerFailed` without busybox."""
-        if self._installed:
-            return
-        busybox = shutil.which("busybox")
-        if busybox is None or is_dynamically_linked(Path(busybox)):
-            raise ContainerFailed(
-                "a task that runs under a lease needs a static busybox on its node: apt-get install busybox-static"
+    def is_leased(self, task: TaskId) -> bool:
+        """Return whether a task's container was created for a lease, or the task has had one. Blocks briefly."""
+        return self._leases.directory_for(task).is_dir()
+
+    def describe_ticket(self, task: TaskId) -> dict[str, Any]:
+        """Return the mount without whose source the container does not start."""
+        return read_only_bind_mount(self._locate_ticket(task), TICKET_TARGET)
+
+    @contextmanager
+    def issue_ticket(self, task: TaskId) -> Iterator[None]:
+        """Let the engine create or set up a task's container. Raises `OSError`."""
+        self._leases.prepare(task)
+        ticket = self._locate_ticket(task)
+        ticket.mkdir(exist_ok=True)
+        try:
+            yield
+        finally:
+            with suppress(FileNotFoundError):
+                ticket.rmdir()
+
+    def start(self, container: ContainerObservation) -> bool:
+        """Guard a container that is set up or runs. Return False if it was killed, since it has no lease.
+
+        Blocks. Raises `ContainerFailed` if it cannot be guarded.
+        """
+        arguments = [str(self._folder), container.task, container.id, str(container.pid)]
+        # The agent's other variables may hold credentials, or give it another clock.
+        environment = {"PYTHONPATH": str(Path(swarmlet.__file__).parents[1])}
+        argv = [sys.executable, "-P", "-S", "-m", guard_process.__name__, *arguments]
+        try:
+            done = subprocess.run(
+                argv, env=environment, cwd="/", capture_output=True, text=True, timeout=START_TIMEOUT_S, check=False
             )
-        self._folder.mkdir(parents=True, exist_ok=True)
-        self._folder.chmod(0o755)
-        replace_file(self._folder / "busybox", Path(busybox).read_bytes(), 0o755)
-        replace_file(self._folder / "guard", SCRIPT.encode(), 0o755)
-        self._installed = True
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise ContainerFailed(f"its lease guard did not start: {error}") from None
+        if done.returncode not in (0, guard_process.NO_LEASE_EXIT_CODE):
+            remedy = "run the agent as the same user and in the same PID namespace as Podman"
+            raise ContainerFailed(f"its lease guard did not start ({done.stderr.strip()[-200:]}): {remedy}")
+        return done.returncode == 0
 
-    def init_settings(self) -> dict[str, Any]:
-        """Return the container settings that make the lease-enforcing script its init process."""
-        return {"init": True, "init_path": str(self._folder / "guard")}
+    def replace_missing(self, observations: Iterable[ContainerObservation]) -> None:
+        """Guard the leased containers that run without a guard. Does not block, and skips while it is still at it."""
+        if self._pending_check is None or self._pending_check.done():
+            running = [container for container in observations if container.running]
+            self._pending_check = self._thread.submit(self._replace_missing, running)
 
-    def mounts(self, task: TaskId) -> list[dict[str, Any]]:
-        """Return the read-only mounts of the lease-enforcing init script and the task's lease directory."""
-        return [
-            read_only_bind_mount(self._folder, f"{CONTAINER_MOUNT_DIR}/guard"),
-            read_only_bind_mount(self._leases / task, f"{CONTAINER_MOUNT_DIR}/lease"),
-        ]
+    def close(self) -> None:
+        """Release the thread. The guards stay."""
+        self._thread.shutdown(wait=False, cancel_futures=True)
 
+    def _replace_missing(self, running: list[ContainerObservation]) -> None:
+        leases = self._leases.all()
+        for container in running:
+            if container.task in leases and not self._has_guard(container):
+                try:
+                    self.start(container)
+                except ContainerFailed as error:  # usually it has just exited
+                    log.info("podman.lease_guard_not_replaced", task=container.task, reason=str(error))
 
-def is_dynamically_linked(program: Path) -> bool:
-    """Return whether a program is anything other than a static 64-bit ELF file (one without PT_INTERP)."""
-    content = program.read_bytes()
-    # The file must begin with the ELF magic number, followed by class 2 (64 bits).
-    if content[:4] != b"\x7fELF" or content[4] != 2:
-        return True
-
-    # The offsets are those of EI_DATA, e_phoff, e_phentsize and e_phnum in elf(5).
-    byte_order: Literal["little", "big"] = "little" if content[5] == 1 else "big"
-    table_offset = int.from_bytes(content[32:40], byte_order)
-    header_bytes = int.from_bytes(content[54:56], byte_order)
-    header_count = int.from_bytes(content[56:58], byte_order)
-    for index in range(header_count):
-        offset = table_offset + index * header_bytes
-        segment_type = int.from_bytes(content[offset : offset + 4], byte_order)
-        if segment_type == PT_INTERP:
+    def _has_guard(self, container: ContainerObservation) -> bool:
+        try:
+            lock = os.open(guard_process.locate_lock(self._leases, container.task, container.pid), os.O_RDONLY)
+        except OSError:
+            return False
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
             return True
-    return False
+        finally:
+            os.close(lock)
+        return False
+
+    def _locate_ticket(self, task: TaskId) -> Path:
+        return self._leases.directory_for(task) / "ticket"

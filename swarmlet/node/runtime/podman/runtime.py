@@ -10,7 +10,7 @@ import os
 import secrets
 import signal
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -78,7 +78,7 @@ from swarmlet.node.runtime.podman.execs import ExecRunner
 from swarmlet.node.runtime.podman.exit_reasons import ExitReasonTracker, parse_exec_failure
 from swarmlet.node.runtime.podman.fences import NetworkFences
 from swarmlet.node.runtime.podman.files import file_mounts
-from swarmlet.node.runtime.podman.guard import LeaseGuard
+from swarmlet.node.runtime.podman.guard import LeaseGuards
 from swarmlet.node.runtime.podman.image_checks import check_created_container
 from swarmlet.node.runtime.podman.image_journal import ImageJournal
 from swarmlet.node.runtime.podman.image_repairs import ImageRepairer
@@ -134,7 +134,7 @@ class PodmanRuntime:
         state_dir: Path,
         workers: int = 4,
     ) -> None:
-        """`state_dir` holds leases, guards and mounted files, and belongs to this node alone."""
+        """`state_dir` holds leases and mounted files, and belongs to this node alone."""
         self._cluster = cluster
         self._node_id = node_id
         self._engine = PodmanEngine(socket_url, workers, state_dir)
@@ -151,7 +151,7 @@ class PodmanRuntime:
         self._sessions: PodmanSessions | None = None
 
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
-        self._lease_guard = LeaseGuard(state_dir / "guard", state_dir / LEASES_DIR)
+        self._guards = LeaseGuards(self._leases, state_dir / LEASES_DIR)
         self._fences = NetworkFences(self._leases, state_dir / "fences.json")
 
         self._pods = PodManager(self._engine, cluster, node_id)
@@ -251,21 +251,16 @@ class PodmanRuntime:
     async def create(self, spec: ContainerSpec) -> ContainerId:
         """Create a container, along with its network, pod and volumes, without starting it."""
         try:
-            if spec.template.needs_lease:
-                await asyncio.to_thread(self._lease_guard.install)
-                await asyncio.to_thread(self._leases.prepare, spec.task)
-            return await self._create(spec)
+            with self._guards.issue_ticket(spec.task) if spec.template.needs_lease else nullcontext():
+                return await self._create(spec)
         except OSError as error:
             raise HostResourcesExhausted(f"a task's files can't be written: {error.strerror}") from None
 
     async def _create(self, spec: ContainerSpec) -> ContainerId:
         """Build a container's request, prepare its network and volumes, and create it."""
         mounts = file_mounts(spec)
-        # A task that needs a lease gets the lease guard as its init process, which kills it when the lease expires.
-        guard_settings: dict[str, Any] = {}
         if spec.template.needs_lease:
-            mounts = mounts + self._lease_guard.mounts(spec.task)
-            guard_settings = self._lease_guard.init_settings()
+            mounts = [*mounts, self._guards.describe_ticket(spec.task)]
         try:
             host = await self._detect_host()
             image = await self._image_names.resolve(spec.template.image)
@@ -278,7 +273,7 @@ class PodmanRuntime:
 
             # Build the request. A pod's member gets its network sysctls from the pod instead.
             network = await self._networks.ensure_network(spec.network.subnet)
-            payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard_settings}
+            payload = container_payload(spec, self._cluster, self._node_id, network, mounts)
             payload |= {"image": image, "unsetenv": list_unwanted_variables(spec.template, image_details.environment)}
             payload = rootless.add_port_forwards(payload, spec) if host.is_rootless else payload
             is_bridged = "Networks" in payload
@@ -412,7 +407,10 @@ class PodmanRuntime:
             # So a power cut can damage only a container that has never run, and recreating that loses nothing.
             await self._storage.sync()
         self._exit_reasons.record_start_request(container_id)
-        if labels.get(NAME_SERVER_LABEL) or self._ipv6.is_available():
+        if self._guards.is_leased(observation.task):
+            if not await self._prepare_guard(observation, on_address):
+                return None
+        elif labels.get(NAME_SERVER_LABEL) or self._ipv6.is_available():
             await self._prepare_network(observation, on_address)
         await self._engine.start_container(container_id)
 
@@ -433,7 +431,24 @@ class PodmanRuntime:
         )
         return container.labels
 
-    async def _prepare_network(self, last_run: ContainerObservation, on_address: OnAddress) -> None:
+    async def _prepare_guard(self, last_run: ContainerObservation, on_address: OnAddress) -> bool:
+        """Set up a leased container, and guard it before its program runs. Return False if it has no lease."""
+        try:
+            with self._guards.issue_ticket(last_run.task):
+                container = await self._prepare_network(last_run, on_address)
+        except OSError as error:
+            raise HostResourcesExhausted(f"a task's files can't be written: {error.strerror}") from None
+        try:
+            is_guarded = await asyncio.to_thread(self._guards.start, container)
+        except ContainerFailed:
+            await self._engine.abandon_start(container.id)
+            raise
+        if not is_guarded:
+            await self._engine.abandon_start(container.id)
+            await self._observer.refresh(container.id)
+        return is_guarded
+
+    async def _prepare_network(self, last_run: ContainerObservation, on_address: OnAddress) -> ContainerObservation:
         """Set up a container's network before its program runs, since the first instruction may need it."""
         container_id = last_run.id
         if last_run.started_at is not None:
@@ -446,6 +461,7 @@ class PodmanRuntime:
         await self._dns_redirect.prepare(container)
         if on_address is not None and container.name_server and container.address:
             await on_address(container.address)
+        return container
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
         """Send the stop signal, then SIGKILL after `grace_s`, and wait for the exit."""
@@ -640,6 +656,7 @@ class PodmanRuntime:
 
     def move_fences(self) -> None:
         """Make the kernel cut off each leased task's network when its stored lease ends. Does not block."""
+        self._guards.replace_missing(self._observer.state_cache.observations())
         self._fences.update(self._observer.state_cache.observations())
 
     def _on_container_started(self, observation: ContainerObservation) -> None:
@@ -665,6 +682,7 @@ class PodmanRuntime:
         self._dns_redirect.close()
         self._ipv6.close()
         self._fences.close()
+        self._guards.close()
         await self._engine.close()
 
     def _is_ours(self, labels: Mapping[str, str]) -> bool:

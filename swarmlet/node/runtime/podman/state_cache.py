@@ -133,6 +133,8 @@ def _read_exit(
     if previous is not None and previous.exit_code is not None and previous.started_at == run.started_at:
         # An exit code that was already determined for this run is kept, even if the engine has reset its own.
         return previous.exit_code, previous.exit_reason
+    if run.started_at is None and run.finished_at is not None:
+        return run.exit_code, ""  # it was killed after its set-up, before its program could run
     if not _exit_belongs_to_run(run, previous, is_witnessed):
         return None, ""
     was_seen_running = previous is not None and previous.running
