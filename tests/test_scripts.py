@@ -73,12 +73,17 @@ def test_only_a_request_connected_during_a_kill_counts_as_in_flight(
     assert was_in_flight(Request(8, connected_at, ended_at, "", "reset"), [(10, 11)]) == is_in_flight
 
 
-@pytest.mark.parametrize(("second_began", "overlaps"), [("10.3", 0), ("10.1", 1)])
-def test_the_soak_sees_an_exclusive_service_that_ran_twice(second_began: str, overlaps: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("second_began", "thaws", "overlaps"),
+    [("10.3", [], 0), ("10.1", [], 1), ("10.1", [10.15], 0), ("9.95", [10.15], 1), ("10.1", [9.1], 1)],
+)
+def test_the_soak_sees_an_exclusive_service_that_ran_twice_except_at_a_thaw(
+    second_began: str, thaws: list[float], overlaps: int, tmp_path: Path
+) -> None:
     (tmp_path / "first").write_text("9.9\n10.0\n10.2\n")
     (tmp_path / "second").write_text(f"{second_began}\n10.4\n")
 
-    assert len(checks.exclusive_overlaps(tmp_path)) == overlaps
+    assert len(checks.exclusive_overlaps(tmp_path, thaws)) == overlaps
 
 
 @pytest.mark.cluster

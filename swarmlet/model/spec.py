@@ -119,6 +119,8 @@ SYSTEM_PATH_PATTERN = re.compile(
     r"|/etc/(group|hostname|hosts|localtime|machine-id|os-release|passwd|resolv\.conf|ssl|timezone)(/|$)"
 )
 """Host paths that hold system information, devices or sockets rather than application data."""
+RUNTIME_DIRECTORY_PATTERN = re.compile(r"/run/[\w-]+/?$")
+"""A program's own directory for its sockets and process ids. It is gone after a reboot."""
 FILE_NAME_PATTERN = re.compile(
     r"\.(cer|cfg|cnf|conf|crt|css|csv|db|env|gz|hcl|html?|htpasswd|ini|jar|js(on)?|key|log|lua|md|pem|php|properties"
     r"|py|rules|sh|sql(ite)?|te?mpl(ate)?|toml|txt|vcl|war|xml|ya?ml|zip)$|(^|/)[A-Z][a-z]*file$"
@@ -200,9 +202,11 @@ class Mount(FrozenModel):
 
     @property
     def may_create_source_directory(self) -> bool:
-        """Whether a missing bind source may be created as a directory. False if read-only, a file or a system path."""
+        """Whether a missing bind source may be created as a directory. Not if it is read-only, a file, or the host's."""
         is_file = FILE_NAME_PATTERN.search(self.source) or FILE_NAME_PATTERN.search(self.target)
-        return self.is_writable_host_path and self.create_source and not is_file
+        is_runtime_directory = self.is_system_path and RUNTIME_DIRECTORY_PATTERN.match(self.source) is not None
+        is_own_directory = self.is_writable_host_path or (is_runtime_directory and not self.read_only)
+        return is_own_directory and self.create_source and not is_file
 
     @property
     def is_system_path(self) -> bool:

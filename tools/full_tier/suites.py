@@ -34,11 +34,12 @@ class Suite:
     excluded_paths: tuple[str, ...] = ()
     release: str | None = None
     python: str | None = None
+    has_new_runc: bool = False
 
     @property
     def is_repetition(self) -> bool:
-        """Whether it runs tests again on another release or Python."""
-        return self.release is not None or self.python is not None
+        """Whether it runs tests again on another release, Python or runc."""
+        return self.release is not None or self.python is not None or self.has_new_runc
 
     def includes(self, module: str, tiers: set[str], is_alone: bool) -> bool:
         """Return whether a test belongs to the suite."""
@@ -54,6 +55,9 @@ class Suite:
             return [*interpreter, "-m", "pytest", *options, "--timeout=600"]
         # faulthandler ends a worker whose test swallows pytest-timeout's signal.
         options += ["--strict-skips", "--timeout=1800", "-o", "faulthandler_timeout=1920"]
+        if self.has_new_runc:
+            script = 'SWARMLET_TEST_RUNC=$(PYTHONPATH=tools "$1" -m lab.conda_tools runc) exec "$@"'
+            return ["sh", "-ec", script, "-", sys.executable, "-m", "pytest", *options]
         if self.release is None:
             return [sys.executable, "-m", "pytest", *options]
         return [
@@ -92,6 +96,8 @@ def _list_suites() -> list[Suite]:
     suites = [
         Suite("full", ("full",), is_alone=False),
         Suite("load", ("full",), is_alone=True),
+        # Since version 1.2, which Ubuntu's updates have, runc refuses more and reports its failures differently.
+        Suite("runc", ("cluster", "full"), paths=("tests/node/runtime",), has_new_runc=True),
         Suite(
             "debian",  # the name must be the same inside the other release
             ("fast", "cluster", "full"),

@@ -68,8 +68,9 @@ BOOT_ID_HOOK = json.dumps(
         "stages": ["createContainer"],
     }
 )
-"""Gives containers their host's boot id, which lease guards read. runc refuses such a mount, but a hook may add it.
+"""Gives containers their host's boot id, which the lease guards of earlier versions read.
 
+runc refuses such a mount, but a hook may add it.
 At this stage the hook runs in the container's mount namespace, with the future root as its working directory.
 """
 PROGRAM_DIRECTORIES = (Path(__file__).parents[2], Path(sys.prefix), Path(sys.base_prefix))
@@ -135,6 +136,8 @@ class Host:
         self.workspace = workspace
         self.index = index
         self.name = f"node{index}"
+        self.thaws: list[float] = []
+        """When it has resumed after being frozen, in seconds since this machine's boot."""
         self.address = address
         """The address at which this machine reaches the host."""
         self.local_address = address
@@ -356,6 +359,7 @@ class NamespaceHost(Host):
             yield
         finally:
             self.heal()
+            self.thaws.append(time.clock_gettime(time.CLOCK_BOOTTIME))
             # A host resumes all at once. Between two signals from here, other threads may hold the interpreter's lock.
             run("kill", "-CONT", *map(str, sorted(stopped)), check=False)
 

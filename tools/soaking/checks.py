@@ -6,7 +6,7 @@ Each check returns descriptions of the problems that it finds.
 import json
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -21,6 +21,8 @@ TASK_LABEL = "io.swarmlet.task"
 TCP_ESTABLISHED = "01"
 PROBES_MAX = 20
 """The limit on concurrent probes on one host, which allows a few per task."""
+THAW_MOMENT_S = 1.0
+UPTIME_STEP_S = 0.01
 RUN_EVERY_S_MAX = 25.0
 GROWTH_MAX = {
     "descriptors": 40,
@@ -118,11 +120,16 @@ def missed_runs(cluster: Cluster) -> list[str]:
     return [] if is_recent else [f"the last run of a job that is due every 20 s: {last}"]
 
 
-def exclusive_overlaps(beats: Path) -> list[str]:
-    """Return the overlapping runs of the exclusive service, from the tasks' own heartbeats."""
+def exclusive_overlaps(beats: Path, thaws: Sequence[float]) -> list[str]:
+    """Return the overlapping runs of the exclusive service, from the tasks' own heartbeats.
+
+    When its host resumes, a task may get a CPU before its guard. The heartbeats of that moment do not count.
+    """
     lives = []
     for file in beats.iterdir():
         moments = [float(line) for line in file.read_text().splitlines() if line]
+        while len(moments) > 1 and any(0 <= moments[-1] - thaw + UPTIME_STEP_S <= THAW_MOMENT_S for thaw in thaws):
+            moments.pop()
         if moments:
             lives.append((moments[0], moments[-1], file.name))
     lives.sort()

@@ -176,7 +176,8 @@ class Soak:
                 raise Violation(f"{agent.name}'s agent has ended: {reported}")
 
     def _check_records(self) -> None:
-        if overlaps := checks.exclusive_overlaps(self._beats):
+        thaws = [thaw for agent in self._cluster.agents for thaw in agent.host.thaws]
+        if overlaps := checks.exclusive_overlaps(self._beats, thaws):
             raise Violation(f"an exclusive service ran twice: {overlaps}")
         if stalls := self._cluster.stalls():
             raise Violation(f"an event loop stalled: {stalls[0]}")

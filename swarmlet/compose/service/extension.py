@@ -411,8 +411,9 @@ class SwarmletExtensionFields(ComposeMapping):
     Default: 1.
     """
     exclusive = key(read.boolean, False)
-    """Run at most one task, even during a network partition, under a lease. Nodes need a static busybox (Debian's
-    busybox-static).
+    """Run at most one task, even during a network partition, under a
+    [lease](../concepts/failure-handling.md#exclusive-services). A host that resumes from a pause can run its task for a
+    moment more.
     """
     lease_s = key(read.lease_duration, LEASE_S, name="lease")
     """The [lease](../concepts/failure-handling.md#leases) of an exclusive service or a volume's only writer: 8s to 30s

@@ -75,8 +75,8 @@ DEFAULT_TARGET_DIRS = {"configs": "/", "secrets": "/run/secrets"}
 _ID_MAX = 2**31 - 1
 _ENGINE_SOCKETS = ("docker.sock", "podman.sock")
 _ENGINE_SOCKET_WARNING = (
-    "exposes the node's container engine, and with it the whole node: use it only for trusted services (nodes run "
-    "Podman, at /run/podman/podman.sock)"
+    "exposes the node's container engine, and with it the whole node: use it only for trusted services (a node "
+    "without Docker mounts Podman's socket, which has the same API)"
 )
 
 

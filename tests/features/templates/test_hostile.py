@@ -46,6 +46,7 @@ def in_both_formats(compose: str) -> list[Template]:
         ("configs: [a]", "configs: {a: {file: ../../a}}", "leads out of"),
         ("secrets: [a]", "secrets: {a: {external: true, name: bank}}", "which it does not supply"),
         ("volumes: ['../../.ssh:/a']", "", "leads out of"),
+        ("volumes: ['/etc/dokploy/traefik/acme.json:/a:ro']", "", "only its own platform writes"),
         ("volumes: ['../files/../../a:/a']", "", "leads out of"),
         ("volumes: ['${A:-..}/.ssh:/a']", "", "leads out of"),
         ("volumes: [{type: bind, source: ../../.bashrc, target: /a, content: evil}]", "", "leads out of"),

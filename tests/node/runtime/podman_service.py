@@ -88,7 +88,10 @@ class PodmanService:
         conf = self.folder / "containers.conf"
         hosts = self.folder / "hosts"
         hosts.write_text(f"192.0.2.7 {KNOWN_TO_THE_HOST}\n")
-        conf.write_text(CONTAINERS_CONF.format(hosts=hosts))
+        runc = os.environ.get("SWARMLET_TEST_RUNC")
+        conf.write_text(
+            CONTAINERS_CONF.format(hosts=hosts) + (f'[engine.runtimes]\nrunc = ["{runc}"]\n' if runc else "")
+        )
         self._hold_namespace()
         with (self.folder / "service.log").open("ab") as log:
             self.process = subprocess.Popen(

@@ -1,5 +1,6 @@
 """Tests for container options, observed from inside real containers. Each container checks many options."""
 
+import asyncio
 import base64
 import json
 import os
@@ -26,6 +27,7 @@ from swarmlet.model.service.container import (
 from swarmlet.model.signals import signal_number
 from swarmlet.model.spec import Mount, MountKind
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerId, ContainerState, ImageUnavailable
+from swarmlet.node.runtime.podman import substitutes
 from tests.node.runtime.no_images import NO_IMAGES
 from tests.node.runtime.podman_service import PodmanService
 from tests.node.runtime.runtime_builders import (
@@ -354,3 +356,42 @@ async def test_volume_driver_options_are_applied(
     assert printed == [["from elsewhere"]] * 2
     with podman_engine.client() as client:
         assert client.volumes.get("shop_share").attrs["Options"] == options
+
+
+async def test_paths_that_docker_hosts_have_are_provided_where_they_are_missing(
+    podman: RuntimeHarness, podman_engine: PodmanService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # This machine may have the real ones.
+    zone_file, modules, link = (tmp_path / name for name in ("timezone", "modules", "localtime"))
+    link.symlink_to("../usr/share/zoneinfo/America/Argentina/Salta")
+    monkeypatch.setattr(substitutes, "TIME_ZONE_NAME", str(zone_file))
+    monkeypatch.setattr(substitutes, "LOCAL_TIME", link)
+    monkeypatch.setattr(substitutes, "OPTIONAL_DIRECTORIES", {str(modules)})
+    sources = {
+        "/etc/timezone": f"{zone_file}",
+        "/lib/modules": f"{modules}/",
+        "/run/docker.sock": f"{tmp_path}/docker.sock",
+    }
+    mounts = tuple(Mount(kind=MountKind.BIND, source=path, target=at, read_only=True) for at, path in sources.items())
+    script = "cat /etc/timezone; ls -A /lib/modules; busybox stat -c %i /run/docker.sock"
+
+    container_id = await create_and_start(podman, a_spec(podman, script, mounts=mounts, user="1000"))
+    await ended(podman, container_id)
+
+    socket_inode = podman_engine.socket_path.stat().st_ino
+    assert texts(await all_lines(podman.runtime, container_id)) == ["America/Argentina/Salta", str(socket_inode)]
+    assert not zone_file.exists() and not modules.exists()
+
+
+async def test_a_directory_in_run_is_created_again_after_a_reboot(podman: RuntimeHarness, tmp_path: Path) -> None:
+    directory = Path("/run", f"swarmlet-test-{os.getpid()}")
+    mount = Mount(kind=MountKind.BIND, source=str(directory), target="/run/own")
+    container_id = await create_and_start(podman, a_spec(podman, "echo ran", mounts=(mount,)))
+    await ended(podman, container_id)
+    await asyncio.to_thread(directory.rmdir)
+
+    await podman.runtime.start(container_id)
+    await ended(podman, container_id)
+    await asyncio.to_thread(directory.rmdir)
+
+    assert texts(await all_lines(podman.runtime, container_id)) == ["ran", "ran"]

@@ -251,3 +251,16 @@ async def test_missing_read_only_host_path_is_not_created(podman: RuntimeHarness
     with pytest.raises(ContainerFailed, match="does not exist on this node"):
         await podman.runtime.create(a_spec(podman, mounts=(mount,)))
     assert not (tmp_path / "html").exists()
+
+
+@pytest.mark.parametrize("no_copy", [True, False])
+async def test_an_engine_volume_gets_the_files_of_the_image_unless_it_says_nocopy(
+    podman: RuntimeHarness, no_copy: bool
+) -> None:
+    options = {"type": "tmpfs", "device": "tmpfs"}
+    name = f"demo_copy-{no_copy}"
+    mount = Mount(kind=MountKind.VOLUME, source=name, target="/etc", driver_options=options, no_copy=no_copy)
+
+    assert (
+        await run(podman, a_spec(podman, "test -e /etc/passwd || echo empty", mounts=(mount,))) == ["empty"] * no_copy
+    )

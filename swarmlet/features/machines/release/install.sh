@@ -119,7 +119,7 @@ install_packages() {
     fail "apt-get cannot install ${missing% }: correct the problem above, and run this again"
   fi
   # Optional, since it conflicts with the package busybox, which the host's initramfs may use.
-  apt_install busybox-static || echo "warning: exclusive services need busybox-static, which was not installed" >&2
+  apt_install busybox-static || echo "warning: the final test needs busybox-static, which was not installed" >&2
 }
 
 start_podman() {

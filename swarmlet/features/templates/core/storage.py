@@ -15,6 +15,7 @@ from swarmlet.features.templates.core.catalogue import TemplateRefused
 from swarmlet.features.templates.core.documents import Section, Unquoted, Value, expect_text
 from swarmlet.features.templates.core.variables import escape, list_references, make_unique, substitute
 
+PLATFORM_DIRECTORIES = ("/data/coolify/", "/etc/dokploy/")
 FILES_FOLDER = "files"
 MOUNTS_MAX = 500
 
@@ -140,6 +141,8 @@ class Storage:
         if mount.source.startswith("/"):
             # The cluster's policy decides about a host path. Padding must not hide it in the shortened refusal.
             source = posixpath.normpath(mount.source)
+            if mount.is_read_only and source.startswith(PLATFORM_DIRECTORIES):
+                raise TemplateRefused(f"it reads {quote_for_message(source)}, which only its own platform writes")
         else:
             source = self._declare_volume(f"volume:{mount.source}", mount.source)
         return _format_mount(source, mount.target, mount.is_read_only)

@@ -287,10 +287,7 @@ def _managed_volume_mount(mount: Mount, spec: ContainerSpec) -> dict[str, Any]:
 def _engine_volume(mount: Mount) -> dict[str, Any]:
     """Return the spec of an engine volume. An anonymous one is removed with its container."""
     name = {"Name": mount.source} if mount.source else {}
-    options = ["ro" if mount.read_only else "rw"]
-    if mount.no_copy:
-        options.append("nocopy")
-    return {**name, "Dest": mount.target, "Options": options}
+    return {**name, "Dest": mount.target, "Options": ["ro" if mount.read_only else "rw"]}
 
 
 def _translate_limits(limits: Resources, options: ContainerOptions) -> dict[str, Any]:

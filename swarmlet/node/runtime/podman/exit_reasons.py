@@ -39,7 +39,8 @@ EXEC_FAILURE_WINDOW_S = 3.0
 EXEC_FAILURE_CHARS_MAX = 4096
 """Limit on the text searched for an exec error. The search takes quadratic time, and the task controls its log."""
 LOG_READ_TIMEOUT_S = 5.0
-RUNC_FAILURE_EXIT_CODE = 1
+RUNC_FAILURE_EXIT_CODES = (1, 255)
+"""Before version 1.2, and since."""
 SIGKILL_EXIT_CODE = 137
 CANT_BE_EXECUTED = 126
 NOT_FOUND = 127
@@ -181,7 +182,7 @@ class ExitReasonTracker:
         # A run that ends at once with runc's own exit code may never have reached its program.
         run_duration_s = (observation.finished_at or 0.0) - (observation.started_at or 0.0)
         may_be_exec_failure = (
-            observation.exit_code == RUNC_FAILURE_EXIT_CODE and run_duration_s <= EXEC_FAILURE_WINDOW_S
+            observation.exit_code in RUNC_FAILURE_EXIT_CODES and run_duration_s <= EXEC_FAILURE_WINDOW_S
         )
         if not may_be_exec_failure:
             return observation

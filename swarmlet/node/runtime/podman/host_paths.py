@@ -6,11 +6,12 @@ Only the engine checks whether a path exists, because a hung file system would b
 import errno
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 
 import structlog
 
 from swarmlet._util.no_follow import LinkFound, open_host_path
-from swarmlet.model.spec import Mount
+from swarmlet.model.spec import RUNTIME_DIRECTORY_PATTERN, Mount
 from swarmlet.node.runtime.interface import ContainerFailed, VolumeUnavailable, raise_if_resources_exhausted
 
 log = structlog.get_logger()
@@ -18,7 +19,11 @@ log = structlog.get_logger()
 
 def find_missing_mount(mounts: Iterable[Mount], refusal: str) -> Mount | None:
     """Return the mount whose source the engine's error message reports as missing."""
-    return next((mount for mount in mounts if f"statfs {mount.source}: no such file" in refusal), None)
+    for mount in mounts:
+        # The engine may have removed a slash at the end.
+        if any(f"statfs {path}: no such file" in refusal for path in (mount.source, os.path.normpath(mount.source))):
+            return mount
+    return None
 
 
 def describe_missing_source(source: str, target: str) -> str:
@@ -30,6 +35,13 @@ def describe_link(path: str) -> str:
     """Return the error message for a symbolic link in a host path whose links may not be followed."""
     remedy = "allow and mount the path that it points to, or a directory that contains both"
     return f"{path} is a symbolic link on this node, which a task could have created: {remedy}"
+
+
+def restore_runtime_directories(sources: Iterable[str]) -> None:
+    """Create the sources of an existing container's mounts that a reboot has removed from /run."""
+    for source in filter(RUNTIME_DIRECTORY_PATTERN.match, sources):
+        with suppress(OSError):  # it exists, or the engine will report that it is missing
+            os.close(open_host_path(source, creates_directories=True))
 
 
 def create_mount_source(mount: Mount, *, follows_links: bool = True) -> None:

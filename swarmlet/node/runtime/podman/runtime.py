@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
-from swarmlet.model.spec import MountKind, TaskTemplate
+from swarmlet.model.spec import Mount, MountKind, TaskTemplate
 from swarmlet.node.container_files import WritableLayer
 from swarmlet.node.runtime.cgroups import UNIFIED, CgroupReader
 from swarmlet.node.runtime.image_source import ImageProvider
@@ -58,7 +58,7 @@ from swarmlet.node.runtime.interface import (
 )
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.runtime.listeners import is_listening
-from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names
+from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names, substitutes
 from swarmlet.node.runtime.podman.confinement import lower_limits, move_writable_layer
 from swarmlet.node.runtime.podman.container_repairs import ContainerRepairer
 from swarmlet.node.runtime.podman.container_spec import (
@@ -147,6 +147,7 @@ class PodmanRuntime:
             self._engine, self._storage, journal, pulled, detector, self._is_ours, self.remove
         )
         self.puller = ImagePuller(self._engine, pulled, journal, self._repairer, state_dir)
+        self._substitutes_dir = state_dir / "substitutes"
         self._execs = ExecRunner(self._engine)
         self._sessions: PodmanSessions | None = None
 
@@ -340,10 +341,23 @@ class PodmanRuntime:
                 return await self._create_once(payload, spec, network)
             except EngineRefused as refused:
                 missing_mount = host_paths.find_missing_mount(spec.template.mounts, str(refused))
-                if missing_mount is None or not missing_mount.may_create_source_directory:
+                if missing_mount is not None and substitutes.has_substitute(missing_mount):
+                    payload = await self._substitute_source(payload, missing_mount)
+                elif missing_mount is not None and missing_mount.may_create_source_directory:
+                    await asyncio.to_thread(host_paths.create_mount_source, missing_mount)
+                else:
                     raise
-                await asyncio.to_thread(host_paths.create_mount_source, missing_mount)
         return await self._create_once(payload, spec, network)
+
+    async def _substitute_source(self, payload: dict[str, Any], mount: Mount) -> dict[str, Any]:
+        """Return a request in which a missing source is replaced."""
+        source = await asyncio.to_thread(
+            substitutes.provide_substitute, mount, self._substitutes_dir, self._engine.socket_path
+        )
+        mounts = [
+            other | {"source": source} if other["source"] == mount.source else other for other in payload["mounts"]
+        ]
+        return payload | {"mounts": mounts}
 
     async def _create_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
         """Send one request to create the container, after creating its pod if it needs one."""
@@ -400,6 +414,7 @@ class PodmanRuntime:
             raise NoSuchContainer(container_id)
 
         await self._container_repairer.check_before_restart(observation)
+        host_paths.restore_runtime_directories(source for _target, source in observation.paths)
         if observation.started_at is None:
             inspected = await check_created_container(self._engine, container_id)
             self._lister.known_containers[container_id] = inspected.to_summary()  # now with its image's id

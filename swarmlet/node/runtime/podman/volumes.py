@@ -65,6 +65,9 @@ class EngineVolumes:
             if mount.kind is not MountKind.VOLUME or not mount.source:
                 continue
             options = _to_engine_options(mount.driver_options)
+            # As an option of the mount, Podman before 5.6 would pass this on to runc, which refuses it since 1.2.
+            if mount.no_copy:
+                options = {**options, "nocopy": ""}
             if (existing := await self._engine.find_volume(mount.source)) is None:
                 # Lasting data is in swarmlet's own directories, or on a device that `driver_opts` names.
                 is_disposable = not mount.driver_options or mount.driver_options.get("type") == "tmpfs"

@@ -41,7 +41,7 @@ PROGRAMS = {
     "nft": ("nftables", "service discovery and network policy"),
     "ip": ("iproute2", "routes for tasks"),
     "catatonit": ("catatonit", "pods and `init: true`"),
-    "busybox": ("busybox-static", "exclusive services"),
+    "busybox": ("busybox-static", "the test of a new machine"),
 }
 """For each helper program: its Debian package and the features that need it."""
 VOLUME_PROGRAMS = {
