@@ -202,7 +202,7 @@ class Mount(FrozenModel):
 
     @property
     def may_create_source_directory(self) -> bool:
-        """Whether a missing bind source may be created as a directory. Not if it is read-only, a file, or the host's."""
+        """Whether a missing bind source may be created as a directory. Not if read-only, a file or the host's."""
         is_file = FILE_NAME_PATTERN.search(self.source) or FILE_NAME_PATTERN.search(self.target)
         is_runtime_directory = self.is_system_path and RUNTIME_DIRECTORY_PATTERN.match(self.source) is not None
         is_own_directory = self.is_writable_host_path or (is_runtime_directory and not self.read_only)
