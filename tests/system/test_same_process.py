@@ -1,6 +1,5 @@
 """One program reports on its own process: under Docker Compose, as a task, under a lease, and in a rehearsal."""
 
-import base64
 import json
 import re
 from pathlib import Path
@@ -9,12 +8,13 @@ from typing import Any
 import pytest
 
 from lab import conda_tools
+from lab.cluster import eventually
 from lab.docker_engine import docker_engine
 from lab.hosts import NamespaceHost
 from lab.published_programs import publish
 from lab.upstream import Upstream
 from lab.volumes import volume_cluster
-from tests.system.databases import Stack, output
+from tests.system.databases import Stack
 from tests.system.test_docker_parity import write_engine_settings
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
@@ -30,10 +30,11 @@ PROGRAM = r"""
   awk '{ split($6, flags, ","); print "mount " $5 "|" flags[1] }' /proc/$$/mountinfo
   echo "input|$(readlink /proc/$$/fd/0)"
   echo "mask|$(umask)"
-} | base64 | awk '{ print "report " NR ": " $0 }' >/data/new
-mv /data/new /data/report
+} >/tmp/new
+mv /tmp/new /tmp/report
 exec sleep 3600
 """
+READ = "until [ -e /tmp/report ]; do sleep 0.1; done; cat /tmp/report"
 ENVIRONMENT = {"discovery.type": "single-node", "my-setting": "on", "until": "own", "EMPTY": ""}
 ALWAYS = {
     r"variable HOSTNAME": "Each container has its own name.",
@@ -50,11 +51,8 @@ Report = dict[str, str]
 
 
 def parse_report(text: str) -> Report:
-    """Return the first report in a text. It is encoded, since a log would hide the values of variables."""
-    parts = dict(reversed(re.findall(r"report (\d+): (\S+)", text)))
-    assert parts, text
-    lines = base64.b64decode("".join(parts[number] for number in sorted(parts, key=int))).decode().splitlines()
-    return {key: " ".join(value.split()) for key, _, value in (line.partition("|") for line in lines)}
+    fields = (line.partition("|") for line in text.splitlines())
+    return {key: " ".join(value.split()) for key, _, value in fields}
 
 
 def list_unexplained(first: Report, second: Report, *reasons: dict[str, str]) -> list[str]:
@@ -82,21 +80,19 @@ def test_a_program_sees_the_same_everywhere(tmp_path: Path) -> None:
         with docker_engine(lab.workspace, upstream.address) as docker:
             (tmp_path / "compose.yaml").write_text(json.dumps({"services": describe(), "volumes": {"data": {}}}))
             docker.compose(tmp_path, "up", "--detach")
-            read = ("exec", "-T", "web", "sh", "-c", "until [ -e /data/report ]; do sleep 0.1; done; cat /data/report")
-            under_docker = parse_report(output(docker.compose(tmp_path, *read)))
+            under_docker = parse_report(docker.compose(tmp_path, "exec", "-T", "web", "sh", "-c", READ).stdout)
 
         lab.start(timeout_s=60)
         plain, leased = Stack(lab, "plain", tmp_path), Stack(lab, "leased", tmp_path)
         plain.deploy(describe(), data={})
-        leased.deploy(describe(), data={"x-swarmlet": {"replicas": 2}})
-        as_task, under_lease = (parse_report(stack.shell("web", "cat /data/report")) for stack in (plain, leased))
-        check = "web cat /data/report"
-        rehearsal = output(
-            leased.deploy(
-                describe(EDIT="1"), "--rehearse", "--check", check, check=False, data={"x-swarmlet": {"replicas": 2}}
-            )
-        )
-        in_rehearsal = parse_report(rehearsal)
+        replicated = {"x-swarmlet": {"replicas": 2}}
+        leased.deploy(describe(), data=replicated)
+        as_task, under_lease = (parse_report(stack.shell("web", READ)) for stack in (plain, leased))
+
+        # The check keeps the clone until it has been read.
+        leased.deploy(describe(EDIT="1"), "--rehearse", "--detach", "--check", "web sleep 600", data=replicated)
+        clone = eventually("it is cloned", lambda: lab.agents[0].get("/v1/clones")["items"], 60)[0]["name"]
+        in_rehearsal = parse_report(Stack(lab, clone, tmp_path).shell("web", READ))
 
     assert (under_docker["pid"], under_docker["variable discovery.type"]) == ("1", "single-node"), "it does report"
     assert "mount /dev/.swarmlet-lease" in under_lease, "it does run under a lease"
