@@ -118,6 +118,20 @@ def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = 
     assert host.type("podman --remote ps -q", user) == containers
 
 
+def outlive_lease(host: SystemdHost, user: str) -> None:
+    """Check that an exclusive task of another user is PID 1, and is killed although its agent has been stopped."""
+    systemctl = "systemctl" if user == "root" else "systemctl --user"
+    service = "image: swarmlet-demo:latest, pull_policy: never, user: nobody, command: [sleep, '600']"
+    host.path("/only.yaml").write_text(f"services: {{one: {{{service}, x-swarmlet: {{exclusive: true, lease: 8s}}}}}}")
+    eventually("it deploys", lambda: host.type("swarmlet deploy only -f /only.yaml 2>&1", user), 90, 0.5)
+    assert host.type("swarmlet exec only.one cat /proc/1/cmdline", user).startswith("sleep")
+
+    host.type(f"{systemctl} stop swarmlet; {systemctl} kill swarmlet || true", user)
+
+    eventually("it is killed", lambda: "only.one" not in host.type("podman --remote ps", user), 60, 0.5)
+    assert "Exited (137)" in host.type("podman --remote ps --all --filter name=only.one", user)
+
+
 def deploy_from_git(host: SystemdHost, user: str) -> None:
     """Check that the volume helper can create the sandbox for git, and that a deploy works from inside it."""
     host.path("/forge.py").write_text(SERVE_REPOSITORY)
@@ -207,6 +221,7 @@ def test_the_whole_agent_runs_without_root_beside_rootless_podman(host: SystemdH
         )
     assert len(host.type("podman --remote ps -aq", USER).split()) == 1
     deploy_from_git(host, USER)
+    outlive_lease(host, USER)
 
 
 COPY_VOLUMES = """
@@ -267,3 +282,8 @@ def test_volumes_are_copied_with_their_owners_and_modes_from_inside_the_sandbox(
 def test_a_commit_is_deployed_from_the_sandbox_of_the_volume_helper(used: SystemdHost) -> None:
     used.type("systemctl start swarmlet")
     deploy_from_git(used, "root")
+
+
+def test_a_lease_is_enforced_from_the_sandbox_after_the_agent_has_stopped(used: SystemdHost) -> None:
+    used.type("systemctl start swarmlet")
+    outlive_lease(used, "root")
