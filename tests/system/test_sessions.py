@@ -171,6 +171,46 @@ def test_output_continues_after_input_eof_and_is_byte_exact(lab: SessionLab) -> 
     )
 
 
+@pytest.mark.parametrize("words", [["exec"], ["exec", "-it"], ["run"], ["task", "debug", "--image", image.NAME]])
+def test_streams_through_pipes_are_byte_exact_by_default(lab: SessionLab, words: list[str]) -> None:
+    data = os.urandom(1 << 20) + bytes(300_000) + b"no line break"
+
+    done = lab.cli(*words, APP, "--", "cat", stdin=data)
+
+    assert (done.returncode, len(done.stdout), done.stdout == data) == (0, len(data), True), done.stderr
+
+
+@pytest.mark.parametrize("command", ["exec", "run"])
+def test_streams_are_left_unread_if_not_interactive(lab: SessionLab, command: str) -> None:
+    done = lab.cli(command, "--interactive=false", APP, "sh", "-c", "cat; echo end", stdin=b"for the next command")
+
+    assert (done.returncode, done.stdout) == (0, b"end\n")
+
+
+@pytest.mark.parametrize("command", ["exec", "run"])
+@pytest.mark.parametrize(
+    ("options", "expected"), [([], "tty <typed>"), (["-T"], "pipe <typed>"), (["--interactive=false"], "tty <>")]
+)
+def test_streams_at_a_terminal_are_those_of_compose(
+    lab: SessionLab, command: str, options: list[str], expected: str
+) -> None:
+    read = "sleep 1" if "--interactive=false" in options else "read line"
+    script = f'[ -t 1 ] && kind=tty || kind=pipe; echo begun; {read}; echo "$kind <$line>"'
+
+    with at_a_terminal([SWARMLET, command, *options, APP, "sh", "-c", script], lab.env) as terminal:
+        terminal.expect("begun", 20)
+        terminal.type("typed\r")
+
+        assert terminal.expect(r"\w+ <\w*>", 20) == expected
+        assert terminal.process.wait(PATIENCE_S) == 0
+
+
+def test_streams_of_run_may_exceed_the_log_of_a_replica(lab: SessionLab) -> None:
+    done = lab.cli("run", APP, "busybox", "head", "-c", str(25 << 20), "/dev/zero")
+
+    assert (done.returncode, len(done.stdout), done.stdout.strip(b"\0")) == (0, 25 << 20, b"")
+
+
 @pytest.mark.parametrize(
     ("command", "code"), [(["nope"], 127), (["/etc/hosts"], 126), (["sh", "-c", "kill -9 $$"], 137)]
 )

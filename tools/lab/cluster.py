@@ -228,8 +228,9 @@ class Agent:
     ) -> subprocess.CompletedProcess[str]:
         env = {**os.environ, **self.environment, **(environment or {}), "SWARMLET_ADDR": f"unix://{self.socket}"}
         done = subprocess.run(
-            [str(self.release.program), *argv], capture_output=True, text=True, env=env, timeout=timeout_s, check=False
-        )
+            [str(self.release.program), *argv], stdin=subprocess.DEVNULL, capture_output=True, text=True, env=env,
+            timeout=timeout_s, check=False,
+        )  # fmt: skip
         if check and done.returncode != 0:
             raise RuntimeError(f"swarmlet {' '.join(argv)}: exit status {done.returncode}: {done.stderr}{done.stdout}")
         return done

@@ -323,6 +323,8 @@ class LogLineView(ApiModel):
     at: float
     stream: str
     text: str
+    exact_base64: str = ""
+    """In a task's unredacted output: the bytes as written, if they are not `text` in UTF-8 and a line break."""
 
 
 class JobRunView(ApiModel):

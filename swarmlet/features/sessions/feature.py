@@ -18,5 +18,5 @@ def _load() -> "AgentParts":
 SESSIONS = Feature(
     _load,
     commands={"exec": "swarmlet.features.sessions.commands.exec"},
-    public=("client", "commands.relay", "commands.terminal", "node_sessions"),
+    public=("client", "commands.relay", "commands.streams", "commands.terminal", "node_sessions"),
 )

@@ -203,7 +203,7 @@ OnAddress = Callable[[str], Awaitable[None]] | None
 """An optional function that a start awaits with the container's own IP address, before its program runs."""
 
 
-class LogLine(Struct, frozen=True):
+class LogLine(Struct, frozen=True, omit_defaults=True):
     """One line of a container's log."""
 
     at: float
@@ -212,6 +212,16 @@ class LogLine(Struct, frozen=True):
     """`gap` marks missing lines before this time; the text gives the reason."""
     text: str
     """The line without its newline."""
+    exact: bytes = b""
+    """The bytes as written, if they are not `text` in UTF-8 and a newline: binary data, or a part of a line."""
+
+    @classmethod
+    def from_bytes(cls, at: float, stream: Stream, data: bytes, *, has_newline: bool) -> "LogLine":
+        """Build a line from a program's bytes. `has_newline` tells whether a newline has followed them."""
+        text = data.decode(errors="replace")
+        if not has_newline:
+            return cls(at, stream, text, data)
+        return cls(at, stream, text, data + b"\n" if "\N{REPLACEMENT CHARACTER}" in text else b"")
 
 
 class ImageDescription(Struct, frozen=True):

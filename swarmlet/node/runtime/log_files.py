@@ -117,7 +117,7 @@ class _LineParser:
             self._last_timestamp = at
             is_partial = fields["completeness"] == b"P"
             if not is_partial:
-                yield LogLine(at, stream, text.decode(errors="replace"))
+                yield LogLine.from_bytes(at, stream, text, has_newline=True)
             elif len(text) <= LOG_LINE_CHARS_MAX:
                 self._partial_lines[stream] = text
             else:
@@ -125,12 +125,12 @@ class _LineParser:
                 piece, decoded_bytes = codecs.utf_8_decode(text, "replace", False)
                 if decoded_bytes < len(text):
                     self._partial_lines[stream] = text[decoded_bytes:]
-                yield LogLine(at, stream, piece)
+                yield LogLine(at, stream, piece, exact=text[:decoded_bytes])
 
     def unfinished(self) -> list[LogLine]:
         """Return the partial lines whose last part never arrived."""
         return [
-            LogLine(self._last_timestamp, stream, text.decode(errors="replace"))
+            LogLine.from_bytes(self._last_timestamp, stream, text, has_newline=False)
             for stream, text in self._partial_lines.items()
         ]
 

@@ -1,9 +1,7 @@
 """`swarmlet run`: run a one-off command in a new task of a service."""
 
-import os
 import shlex
 import signal
-import stat
 import sys
 from contextlib import redirect_stdout
 from typing import Annotated
@@ -24,14 +22,19 @@ from swarmlet.features.sessions.commands.relay import (
     parse_variables,
     print_notice,
 )
-from swarmlet.features.sessions.commands.terminal import STDIN, STDOUT
+from swarmlet.features.sessions.commands.streams import (
+    ComposeStyleCommand,
+    InteractiveOption,
+    TtyOption,
+    detect_streams,
+)
 from swarmlet.features.stacks.commands.one_off import run_one_off
 from swarmlet.features.stacks.schema.one_off import TIMEOUT_S_MAX, OneOffRequest
 
 app = typer.Typer()
 
 
-@app.command(context_settings={"allow_interspersed_args": False})
+@app.command(cls=ComposeStyleCommand, context_settings={"allow_interspersed_args": False})
 def run(
     service: Annotated[
         str,
@@ -50,10 +53,9 @@ def run(
     workdir: WorkdirOption = None,
     entrypoint: Annotated[str | None, typer.Option(metavar="COMMAND", help="Replace the entry point.")] = None,
     no_deps: Annotated[bool, typer.Option("--no-deps", help="Neither start nor wait for depends_on.")] = False,
-    no_tty: Annotated[bool, typer.Option("--no-tty", "-T", help="Do not use this terminal, for input either.")] = False,
-    _docker_flags: Annotated[
-        bool, typer.Option("--rm", "-i", "-t", help="Accepted as in Docker Compose. They are the default.")
-    ] = False,
+    interactive: InteractiveOption = None,
+    tty: TtyOption = None,
+    _remove: Annotated[bool, typer.Option("--rm", help="Accepted as in Docker Compose. It is the default.")] = False,
     timeout: Annotated[str, typer.Option(metavar="DURATION", help="Stop the command after this long.")] = "1h",
 ) -> None:
     """Run a one-off command in a new task of a service.
@@ -76,7 +78,8 @@ def run(
     if not 0 < timeout_s <= TIMEOUT_S_MAX:
         raise InvalidArgument(timeout, "a duration of more than 0 and at most 168h")
 
-    tty = not no_tty and os.isatty(STDIN) and os.isatty(STDOUT)
+    # `-t` only confirms the default, as in Compose, so that `run -t` with redirected input or output loses no data.
+    streams = detect_streams(interactive, False if tty is False else None)
     request = build_validated_request(
         OneOffRequest,
         command=arguments,
@@ -84,8 +87,8 @@ def run(
         environment=parse_variables(env),
         user=user,
         working_dir=workdir,
-        tty=tty,
-        stdin=tty or _is_input_redirected(),
+        tty=streams.tty,
+        stdin=streams.stdin,
         needs_dependencies=not no_deps,
         timeout_s=timeout_s,
     )
@@ -106,11 +109,6 @@ def _split_entrypoint(text: str) -> list[str]:
         return shlex.split(text)
     except ValueError as error:
         raise InvalidArgument(text, "a command whose quotes are closed") from error
-
-
-def _is_input_redirected() -> bool:
-    """Return whether standard input is a pipe, socket or file, as opposed to a terminal or /dev/null."""
-    return sys.stdin is not None and not stat.S_ISCHR(os.fstat(STDIN).st_mode)
 
 
 def _deploy_new_project(client: ApiClient, service: str) -> None:

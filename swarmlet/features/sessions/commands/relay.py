@@ -15,6 +15,7 @@ from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, escape_unprintable, quote_for_message
 from swarmlet.features.projects.commands.names import resolve_service
 from swarmlet.features.sessions.client.tasks import SessionsApi
+from swarmlet.features.sessions.commands.streams import InputKind, classify_input, detect_streams
 from swarmlet.features.sessions.commands.terminal import STDIN, terminal_size
 from swarmlet.node.exec.requests import AttachRequest
 
@@ -31,8 +32,6 @@ TaskTargetArgument = Annotated[
 CommandArgument = Annotated[
     list[str] | None, typer.Argument(metavar="COMMAND", help="The command and its arguments. Default: sh.")
 ]
-InteractiveOption = Annotated[bool, typer.Option("--interactive", "-i", help="Forward standard input.")]
-TtyOption = Annotated[bool, typer.Option("--tty", "-t", help="Allocate a pseudo-TTY.")]
 EnvOption = Annotated[
     list[str] | None,
     typer.Option("--env", "-e", metavar="NAME[=VALUE]", help="Set an environment variable, or pass on a local one."),
@@ -46,19 +45,19 @@ WorkdirOption = Annotated[str | None, typer.Option("--workdir", "-w", help="The 
 def build_command_request(
     kind: type[RequestT],
     arguments: Sequence[str],
-    stdin: bool,
-    tty: bool,
+    interactive: bool | None,
+    tty: bool | None,
     variables: Sequence[str] | None,
     **fields: Any,
 ) -> RequestT:
-    """Build a session request that runs a command in a task. The default command is an interactive `sh`."""
-    if not arguments:
-        arguments = ["sh"]
-        stdin = True
-        tty = tty or os.isatty(STDIN)
-    environment = {"TERM": "xterm"} if tty else {}  # the image may have no terminfo entry for a rarer terminal
+    """Build a session request that runs a command in a task, by default `sh`. None stands for an absent option."""
+    streams = detect_streams(interactive, tty)
+    if interactive is None and not streams.stdin and classify_input() is InputKind.REDIRECTED:
+        print_notice("-t alone does not forward redirected input: omit -t to forward it, or add --interactive=false")
+    environment = {"TERM": "xterm"} if streams.tty else {}  # the image may have no terminfo entry for a rarer terminal
     environment |= parse_variables(variables)
-    return build_session_request(kind, stdin, tty, command=arguments, environment=environment, **fields)
+    command = arguments or ["sh"]
+    return build_session_request(kind, streams.stdin, streams.tty, command=command, environment=environment, **fields)
 
 
 def parse_variables(variables: Sequence[str] | None) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """Start a one-off command, and connect it to this process's input and output until it ends."""
 
 import secrets
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -10,7 +11,7 @@ from swarmlet.cli.output import ProgressPrinter
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.client.session import OpenSession
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.sessions.client.tasks import SessionsApi
 from swarmlet.features.sessions.commands.relay import build_session_request, print_notice
 from swarmlet.features.sessions.commands.terminal import relay_session, send_input
@@ -50,18 +51,26 @@ def _follow_output(client: ApiClient, service: str, name: str, request: OneOffRe
     # With a terminal, one attached session carries both input and output. Without one, Podman damages the output that
     # it replays to a session, so the session only sends the input, and the output is read from the task's log.
     attachment = build_session_request(AttachRequest, request.stdin, request.tty, with_log=request.tty)
-    session = _attach(client, started, name, attachment) if request.stdin else None
+    session = _attach(client, started, name, attachment) if request.stdin or request.tty else None
     if session is not None and request.tty:
         relay_session(session, attachment)
-    else:
-        with ThreadPoolExecutor(1) as threads, session or nullcontext():
-            sending = threads.submit(send_input, session) if session else None
-            for line in FollowedOutput(client, started.task).read_lines():
-                print_output_line(line)
-            if sending is not None:
-                # Raise any error from sending: a command that got only a part of its input may still exit with 0.
-                sending.result()
-    return _wait_for_end(client, service, name)
+        return _wait_for_end(client, service, name)
+
+    output = FollowedOutput(client, started.task)
+    with ThreadPoolExecutor(1) as threads, session or nullcontext():
+        sending = threads.submit(send_input, session) if session else None
+        for line in output.read_lines():
+            print_output_line(line)
+        if sending is not None:
+            # Raise any error from sending: a command that got only a part of its input may still exit with 0.
+            sending.result()
+    ended = _wait_for_end(client, service, name)
+    # A dump with a hole in it must not look like a success.
+    if ended.exit_code == 0 and output.has_gaps and not sys.stdout.isatty():
+        _clean_up(client, service, name)
+        problem = f"the command in {service} has succeeded, but a part of its output is missing"
+        raise ActionFailed("OutputIncomplete", f"{problem}: use 'swarmlet exec' for output of this size")
+    return ended
 
 
 def _attach(client: ApiClient, run: OneOffView, name: str, request: AttachRequest) -> OpenSession | None:

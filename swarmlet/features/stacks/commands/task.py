@@ -32,15 +32,14 @@ from swarmlet.features.sessions.client.tasks import SessionsApi
 from swarmlet.features.sessions.commands.relay import (
     CommandArgument,
     EnvOption,
-    InteractiveOption,
     TaskTargetArgument,
-    TtyOption,
     UserOption,
     build_command_request,
     build_session_request,
     print_notice,
     resolve_task,
 )
+from swarmlet.features.sessions.commands.streams import ComposeStyleCommand, InteractiveOption, TtyOption
 from swarmlet.features.sessions.commands.terminal import relay_session
 from swarmlet.features.stacks.commands.log_streams.printing import print_output_line
 from swarmlet.features.stacks.endpoints import STREAM_OUTPUT
@@ -135,7 +134,11 @@ def crashes(
 
 
 @app.command()
-def attach(target: TaskTargetArgument, interactive: InteractiveOption = False, tty: TtyOption = False) -> None:
+def attach(
+    target: TaskTargetArgument,
+    interactive: Annotated[bool, typer.Option("--interactive", "-i", help="Forward standard input.")] = False,
+    tty: Annotated[bool, typer.Option("--tty", "-t", help="Allocate a pseudo-TTY.")] = False,
+) -> None:
     """Attach to the output, and with -i the input, of a task's main process.
 
     Ctrl-C detaches and leaves it running. With -it, Ctrl-C goes to the process: detach with Ctrl-P, Ctrl-Q.
@@ -148,15 +151,15 @@ def attach(target: TaskTargetArgument, interactive: InteractiveOption = False, t
     raise typer.Exit(relay_session(session, request, may_detach=True))
 
 
-@app.command()
+@app.command(cls=ComposeStyleCommand)
 def debug(
     target: TaskTargetArgument,
     command: CommandArgument = None,
     image: Annotated[
         str, typer.Option(envvar="SWARMLET_DEBUG_IMAGE", help="The debug container's image.")
     ] = DEBUG_IMAGE,
-    interactive: InteractiveOption = False,
-    tty: TtyOption = False,
+    interactive: InteractiveOption = None,
+    tty: TtyOption = None,
     env: EnvOption = None,
     user: UserOption = "",
     cap_add: Annotated[list[str] | None, typer.Option(help="Add a capability, such as NET_RAW or SYS_PTRACE.")] = None,

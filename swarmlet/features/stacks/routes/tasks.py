@@ -1,6 +1,7 @@
 """Routes that list and retry tasks, and stream their logs."""
 
 import math
+from base64 import b64encode
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 
@@ -239,4 +240,6 @@ async def _read_output(
         async for line in lines:
             # Once one line is newer than `since`, all later lines are sent, even if the node's clock steps back.
             has_begun |= line.at > options.since
-            yield [LogLineView.from_sources(line, task=task.id, node=node)] if has_begun else []
+            exact_base64 = b64encode(line.exact).decode()
+            view = LogLineView.from_sources(line, task=task.id, node=node, exact_base64=exact_base64)
+            yield [view] if has_begun else []

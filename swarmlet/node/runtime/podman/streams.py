@@ -162,15 +162,17 @@ async def read_output_frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tup
 
 async def log_lines(reader: aiohttp.StreamReader) -> AsyncGenerator[LogLine, None]:
     """Yield a container's log lines. Each frame is a timestamp, a space and a full or partial line."""
-    partial_lines: dict[Stream, tuple[float, str]] = {}
+    partial_lines: dict[Stream, tuple[float, bytes]] = {}
     async for stream, content in read_output_frames(reader):
-        timestamp, _, text = content.decode(errors="replace").partition(" ")
+        timestamp, _, data = content.partition(b" ")
+        written_at = parse_podman_time(timestamp.decode(errors="replace")) or 0.0
         # A line that spans several frames has the time of the first.
-        at, partial_text = partial_lines.pop(stream, (parse_podman_time(timestamp) or 0.0, ""))
-        text = partial_text + text
-        if text.endswith("\n") or len(text) > LOG_LINE_CHARS_MAX:
-            yield LogLine(at, stream, text.removesuffix("\n"))
+        at, partial_data = partial_lines.pop(stream, (written_at, b""))
+        data = partial_data + data
+        has_newline = data.endswith(b"\n")
+        if has_newline or len(data) > LOG_LINE_CHARS_MAX:
+            yield LogLine.from_bytes(at, stream, data.removesuffix(b"\n"), has_newline=has_newline)
         else:
-            partial_lines[stream] = (at, text)
-    for stream, (at, text) in partial_lines.items():
-        yield LogLine(at, stream, text)
+            partial_lines[stream] = (at, data)
+    for stream, (at, data) in partial_lines.items():
+        yield LogLine.from_bytes(at, stream, data, has_newline=False)

@@ -28,6 +28,9 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView
 ACTIVE_RUNS_MAX = 10
 """How many one-off commands a service may have running at the same time."""
 
+OUTPUT_BYTES_MAX = 256 << 20
+"""The size of a command's log. It must hold a dump that the command writes faster than the client reads it."""
+
 
 def one_off_id(service: ServiceId, name: str) -> RunId:
     """Return the id of the run that a client has given this name. Names cannot collide across services."""
@@ -114,8 +117,8 @@ def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
     # The overrides `tty` and `stdin_open` belong in the container options. The others are fields of the task template.
     overrides = run.overrides.model_dump(exclude_none=True)
     options = {name: overrides.pop(name) for name in ("tty", "stdin_open")}
-    # Reset the logging options to their defaults, because the command's output is read from the task's log.
-    options["logging"] = Logging()
+    # Replace the logging options, because the command's output is read from the task's log.
+    options["logging"] = Logging(size_bytes_max=OUTPUT_BYTES_MAX)
 
     template_changes = {
         **overrides,

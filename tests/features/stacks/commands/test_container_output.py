@@ -98,3 +98,14 @@ def test_a_lost_remainder_is_reported(agent: Output) -> None:
     agent.cuts, agent.has_task = 1, False
 
     assert [line.text for line in follow()] == ["at 1", "the rest of its output is missing: the task is gone"]
+
+
+def test_only_a_loss_counts_as_a_gap(agent: Output) -> None:
+    agent.cuts = 1
+    resumed = FollowedOutput(ApiClient.from_environment(), a_task("t1"))
+    list(resumed.read_lines())
+    agent.cuts, agent.has_task = 1, False
+    abandoned = FollowedOutput(ApiClient.from_environment(), a_task("t1"))
+    list(abandoned.read_lines())
+
+    assert (resumed.has_gaps, abandoned.has_gaps) == (False, True)

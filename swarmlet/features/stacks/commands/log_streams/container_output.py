@@ -79,6 +79,8 @@ class FollowedOutput:
         self._cursor = OutputCursor()
         self._failures = 0
         self._is_interrupted = False
+        self.has_gaps = False
+        """Whether output is known to be missing. An interruption that was resumed loses none."""
 
     def read_lines(self) -> Iterator[LogLineView]:
         """Yield the task's lines and notices of interruptions, until the task has ended or is gone."""
@@ -96,6 +98,7 @@ class FollowedOutput:
             # Give up if the task is gone, or if it was told to stop and its output cannot be read.
             if task is None or (self._failures > FAILURES_MAX and task.desired != "run"):
                 if self._failures:
+                    self.has_gaps = True
                     yield self._make_notice("the rest of its output is missing: the task is gone")
                 return
             self._task = task
@@ -110,6 +113,7 @@ class FollowedOutput:
                     yield self._make_notice("output resumed")
                 self._failures = 0
                 self._is_interrupted = False
+                self.has_gaps |= line.stream == GAP
                 yield line
         except ApiError as error:
             # A missing container is normal before the task's first line, and an error afterwards.

@@ -7,6 +7,7 @@ import os
 import re
 import sys
 import time
+from base64 import b64decode
 from collections.abc import Callable
 from typing import TextIO
 
@@ -89,8 +90,19 @@ def print_output_line(line: LogLineView) -> None:
         print(f"swarmlet: {escape_unprintable(line.text)}", file=sys.stderr, flush=True)
     else:
         file = sys.stderr if line.stream == "stderr" else sys.stdout
-        clean = _choose_cleaner(file, _wants_colour(file))
-        print(clean(line.text), file=unwrap(file), flush=True)
+        if file.isatty():
+            clean = _choose_cleaner(file, _wants_colour(file))
+            print(clean(line.text), file=unwrap(file), flush=True)
+        else:
+            _write_bytes(file, b64decode(line.exact_base64) or f"{line.text}\n".encode())
+
+
+def _write_bytes(file: TextIO, data: bytes) -> None:
+    """Write bytes to a text stream, whatever its encoding."""
+    output = unwrap(file)
+    output.flush()
+    output.buffer.write(data)
+    output.buffer.flush()
 
 
 def _write(output: list[str]) -> None:
