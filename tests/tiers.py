@@ -61,7 +61,9 @@ AREAS = {
     "client": "client ssh_addresses",
     "cluster": "addresses formation gossip identity internet join machines nat recovery stolen_node wide_area",
     "compose": "applications compose docker_parity",
-    "dataplane": "datagrams distance egress ingress ipv6 isolation mtu names names_quorum ports reach traffic",
+    "dataplane": (
+        "datagrams distance egress ingress ipv6 isolation mtu names names_quorum ports reach shared_ports traffic"
+    ),
     "migrations": "earlier_servers earlier_versions interrupted_migrations upgrade_reports",
     "main": "run setup_command",
     "network": "distance egress isolation names names_quorum ports reach vip",

@@ -424,7 +424,10 @@ def describe_closed_ports(
         reasons_by_node = {}
         for node in nodes:
             should_listen = node.serves_ingress or (number, protocol) in published
-            if should_listen and (reason := port_closed_reason(node, number, protocol)):
+            # A published port may share its number with a program on another address. If not, the node reports it.
+            may_share = (number, protocol) in published and number in node.ports.bound_addresses
+            reason = node.node_problems.ports.get(number) if may_share else port_closed_reason(node, number, protocol)
+            if should_listen and reason:
                 reasons_by_node[node.name] = reason
         if reasons_by_node:
             first_reason = next(iter(reasons_by_node.values()))

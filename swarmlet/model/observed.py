@@ -368,6 +368,8 @@ class HostPorts(FrozenModel):
     """Ports on which the swarmlet agent itself listens."""
     others: tuple[int, ...] = ()
     """For the scheduler: ports that other programs occupy on the address of published ports, and no service has."""
+    bound_addresses: dict[int, tuple[PublicLocation, ...]] = Field(default_factory=dict)
+    """For those ports of `others` that are taken on single addresses only, these addresses."""
     foreign: tuple[int, ...] = ()
     """For the tasks' egress policy: all TCP and UDP ports on which anything but the data plane listens beyond loopback.
 

@@ -8,12 +8,12 @@ ephemeral ports are excluded. A port must be seen twice in a row, so that one ju
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
-from ipaddress import ip_address
+from collections.abc import Callable, Iterable, Mapping
 
 from swarmlet._util.ipv6 import list_ipv6_addresses
 from swarmlet.model.ids import NodeId
 from swarmlet.model.image_cache import image_name_hash, sort_and_limit_keys
+from swarmlet.model.listen_addresses import is_loopback, is_wildcard, overlaps
 from swarmlet.model.observed import HostPorts
 from swarmlet.model.state import ClusterState
 from swarmlet.node.runtime.interface import Runtime, log_and_suppress_errors
@@ -112,9 +112,10 @@ class HostPortsLoop:
                 # change during the scan, so both the earlier and the later allocations are excluded.
                 allocated = self._get_allocated_ports()
                 listening = await asyncio.to_thread(listening_ports, self._address)
-                unallocated = listening - allocated - self._get_allocated_ports() - set(self._agent_ports)
+                unallocated = listening.keys() - allocated - self._get_allocated_ports() - set(self._agent_ports)
                 # A port must be seen in two scans in a row, so that a port that was just released is not reported.
-                persistent_unallocated = sorted(unallocated & previous_unallocated)
+                persistent_unallocated = sorted(unallocated & previous_unallocated)[:PORTS_MAX]
+                addresses_by_port = {port: listening[port] for port in persistent_unallocated}
 
                 # The unallocated ports are for the scheduler. The "foreign" ports are for the tasks' egress policy: all
                 # ports on which anything but the data plane (this node's proxy process) listens, allocated or not.
@@ -127,7 +128,8 @@ class HostPortsLoop:
                 ipv6_addresses = await asyncio.to_thread(list_ipv6_addresses)
                 ports = HostPorts(
                     agent=self._agent_ports,
-                    others=tuple(persistent_unallocated[:PORTS_MAX]),
+                    others=tuple(persistent_unallocated),
+                    bound_addresses=self._select_bound_addresses(addresses_by_port),
                     foreign=tuple(persistent_foreign[:PORTS_MAX]),
                     ipv6_addresses=tuple(ipv6_addresses[:ADDRESSES_MAX]),
                 )
@@ -137,6 +139,17 @@ class HostPortsLoop:
                 previous_unallocated = unallocated
                 previous_foreign = foreign
             await asyncio.sleep(PORTS_INTERVAL_S)
+
+    def _select_bound_addresses(self, addresses_by_port: Mapping[int, set[str]]) -> dict[int, tuple[str, ...]]:
+        """Return the addresses of the ports that may still be published on other addresses."""
+        # A node that publishes its ports on one loopback address has no other address to move to.
+        if is_loopback(self._address):
+            return {}
+        selected = {}
+        for port, addresses in addresses_by_port.items():
+            if len(addresses) <= ADDRESSES_MAX and not any(map(is_wildcard, addresses)):
+                selected[port] = tuple(sorted(addresses))
+        return selected
 
 
 def allocated_tcp_ports(state: ClusterState, node: NodeId, http_ports: Iterable[int] = ()) -> set[int]:
@@ -163,12 +176,14 @@ def foreign_ports(proxy_uid: int) -> set[int]:
     return {listener.port for listener in sockets if listener.uid != proxy_uid and not listener.address.is_loopback}
 
 
-def listening_ports(address: str) -> set[int]:
-    """Return the ports below the ephemeral range that are taken on a local address, which may be a wildcard."""
-    local_ip = ip_address(address)
-    ports = set()
+def listening_ports(address: str) -> dict[int, set[str]]:
+    """Return the ports below the ephemeral range that are taken on a local address, which may be a wildcard.
+
+    Each port comes with the addresses of its listeners.
+    """
+    wanted = "" if address == "::" else address  # as the node's listen address, it includes IPv4
+    ports: dict[int, set[str]] = {}
     for listener in listening_sockets():
-        is_on_address = local_ip.is_unspecified or listener.address.is_unspecified or listener.address == local_ip
-        if listener.port < EPHEMERAL_PORT_MIN and is_on_address:
-            ports.add(listener.port)
+        if listener.port < EPHEMERAL_PORT_MIN and overlaps(wanted, str(listener.address)):
+            ports.setdefault(listener.port, set()).add(str(listener.address))
     return ports

@@ -26,7 +26,7 @@ def test_only_listeners_below_the_ephemeral_range_are_read(tmp_path: Path, monke
         host_reports, "listening_sockets", lambda: read_proc_listeners([tmp_path / "tcp", tmp_path / "missing"])
     )
 
-    assert listening_ports("0.0.0.0") == {22}
+    assert listening_ports("0.0.0.0") == {22: {"0.0.0.0"}}
 
 
 async def test_only_ports_of_other_programs_are_reported_as_foreign(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,14 +47,15 @@ async def test_only_ports_of_other_programs_are_reported_as_foreign(monkeypatch:
 
     assert (messages[0].agent, messages[0].others) == ((21_003,), ())
     assert 21_001 in messages[-1].others
+    assert messages[-1].bound_addresses[21_001] == ("127.0.0.1",)
     assert 21_002 not in messages[-1].others
 
 
 def test_a_listener_on_another_address_does_not_take_the_port() -> None:
     with socket.create_server(("127.0.0.2", 21_004)), socket.create_server(("0.0.0.0", 21_005)):
-        assert listening_ports("127.0.0.3") & {21_004, 21_005} == {21_005}
-        assert listening_ports("127.0.0.2") >= {21_004, 21_005}
-        assert listening_ports("0.0.0.0") >= {21_004, 21_005}
+        assert listening_ports("127.0.0.3").keys() & {21_004, 21_005} == {21_005}
+        assert listening_ports("127.0.0.2").keys() >= {21_004, 21_005}
+        assert listening_ports("0.0.0.0").keys() >= {21_004, 21_005}
 
 
 def test_tcp_and_udp_ports_of_other_users_than_the_data_plane_are_foreign() -> None:

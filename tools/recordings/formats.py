@@ -74,6 +74,7 @@ OTHER_TYPES = {
     "model.backups": "RepositoryAccess Manifest",
     "model.bundles": "Listing BundleIndex",
     "model.evidence": "TaskEvidence",
+    "network.routing.ceded_ports": "CededLoopback",
     "node.config.live": "AppliedSettings",
     "node.exec.frames": "FrameType",
 }

@@ -8,6 +8,7 @@ themselves, since a released field is never narrowed.
 import math
 import re
 from collections.abc import Iterable, Mapping
+from itertools import chain
 
 from swarmlet.model import observed as records
 from swarmlet.model.frozen import FrozenModel
@@ -56,7 +57,11 @@ def _check_fields(record: FrozenModel) -> dict[str, bool]:
         case records.NodeConnectivity(other_addresses=addresses):
             return {"other_addresses": all(map(is_peer_address, addresses))}
         case records.HostPorts(agent=agent, others=others, foreign=foreign):
-            return {"agent": _all_in_range(agent, PORT_MAX), "others": _all_in_range((*others, *foreign), PORT_MAX)}
+            return {
+                "agent": _all_in_range(agent, PORT_MAX),
+                "others": _all_in_range((*others, *foreign), PORT_MAX),
+                "bound_addresses": all(map(is_ip_address, chain.from_iterable(record.bound_addresses.values()))),
+            }
         case records.CanaryCounts(requests=requests, errors=errors, slow=slow):
             return {"requests": _all_in_range((requests, errors, slow))}
         case CopyReport(snapshots=snapshots):

@@ -148,6 +148,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "RehearsalReport.recommendation": VersionedFeature(4, "recommendations", instead=DowngradeAction.DEFAULT),
     "StackUpdates.behind_since": VersionedFeature(4, "reminders of updates", instead=DowngradeAction.DEFAULT),
     "ImageManifest.pulled_digests": VersionedFeature(4, "updates of adopted images", instead=DowngradeAction.DEFAULT),
+    "HostPorts.bound_addresses": VersionedFeature(4, "shared port numbers", instead=DowngradeAction.DEFAULT),
     "RepositoryWatch.channels": VersionedFeature(4, "pre-releases", instead=DowngradeAction.DEFAULT),
 }
 """Keyed by 'Model.field' or 'Enum.value'.

@@ -93,7 +93,7 @@ class DataPlaneController:
         self._routes = NodeRoutes(config)
         self._egress_builder = EgressPolicyBuilder(config.node)
         self._relay_sources = AllowedRelaySources()
-        self._ceded_ports = CededPorts(directory, config.node, find_data_plane_uid())
+        self._ceded_ports = CededPorts(directory, config.node, find_data_plane_uid(), config.listen_host)
         self._header_decryptor = HeaderDecryptor(decryptor)
         self._sender: RoutingTableSender | None = None
         """Sends messages to the data plane process. None while no process is connected."""
@@ -142,12 +142,15 @@ class DataPlaneController:
         while True:
             failing_ports = [problem.published for problem in self.reports.port_problems]
             if self._is_caught_up and await self._ceded_ports.update(get_state(), failing_ports, self.ingress_ports):
+                if self._sender is not None:
+                    self._sender.forget_routes()  # their addresses depend on the ceded ports
                 self._reconcile_requested.notify()
             await sleep_until_next_interval(CEDED_PORTS_INTERVAL_S)
 
     def reconfigure(self, config: DataPlaneConfig) -> None:
         """Replace the data plane process with one that uses the new settings. The IP ranges must stay the same."""
         self._config = config
+        self._ceded_ports.listen_host = config.listen_host
         self.supervisor.reconfigure(config)
         self._reconcile_requested.notify()
 
@@ -296,7 +299,8 @@ class DataPlaneController:
 
         # Normally only changed routes are sent. After the periodic derivation of all routes, the whole table is sent.
         if update.has_changes or update.completes_full_pass or not sender.has_sent_routes:
-            routes = {**self._routes.table.routes, LOCAL_TASKS_KEY: self._routes.local_tasks_route}
+            service_routes = self._ceded_ports.narrow_routes(self._routes.table.routes)
+            routes = {**service_routes, LOCAL_TASKS_KEY: self._routes.local_tasks_route}
             sender.send_routes(routes, state_version, is_caught_up=is_caught_up, in_full=update.completes_full_pass)
 
         # Ingress rules refer to routes, so they follow them.

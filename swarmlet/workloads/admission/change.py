@@ -72,6 +72,8 @@ class AdmissionContext(Struct, frozen=True):
     """By port, the names of the nodes whose agent listens on it."""
     foreign_ports: Mapping[int, Sequence[str]] = field(default_factory=dict)
     """By port, the names of the nodes where an unrelated program listens on it."""
+    foreign_addresses: Mapping[tuple[str, int], Sequence[str]] = field(default_factory=dict)
+    """By node name and port, the addresses of such programs, unless they listen on all."""
     live_node_count: int = 0
     dynamic_port_range: range = DYNAMIC_PORT_RANGE
     """The range from which unspecified published ports are allocated."""
@@ -101,12 +103,15 @@ class AdmissionContext(Struct, frozen=True):
         """Build the context from the observed state of the nodes."""
         agent_ports: dict[int, list[str]] = defaultdict(list)
         foreign_ports: dict[int, list[str]] = defaultdict(list)
+        foreign_addresses = {}
         live_nodes = [node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE]
         for node in sorted(live_nodes, key=lambda node: node.name):
             for port in node.ports.agent:
                 agent_ports[port].append(node.name)
             for port in node.ports.others:
                 foreign_ports[port].append(node.name)
+            for port, bound_addresses in node.ports.bound_addresses.items():
+                foreign_addresses[node.name, port] = bound_addresses
 
         addresses = set()
         for node in observed.nodes.values():
@@ -116,6 +121,7 @@ class AdmissionContext(Struct, frozen=True):
         return cls(
             agent_ports=dict(agent_ports),
             foreign_ports=dict(foreign_ports),
+            foreign_addresses=foreign_addresses,
             live_node_count=len(live_nodes),
             dynamic_port_range=dynamic_port_range,
             http_ports=http_ports,

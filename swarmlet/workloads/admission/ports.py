@@ -7,7 +7,7 @@
   scheduler keeps them on different nodes.
 - The two HTTP ports are shared by all services with an ingress, and cannot be published while any has one.
 - The agents' own ports are reserved, as are ports that other programs use on every node (such as 22). A port that is in
-  use on only some nodes is published on the rest.
+  use on only some nodes is published on the rest. For single addresses, see `model.listen_addresses`.
 
 A port published without a number (`ports: ["80"]`) keeps its previous one while that is in range. A new one is derived
 from the service's name, so redeploys usually get the same port and a dry run predicts it. Ports in any revision history
@@ -16,13 +16,14 @@ are avoided, since a rollback may need them.
 
 import zlib
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.model.ids import ServiceId, StackName, stack_of
+from swarmlet.model.listen_addresses import list_obstacles
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.revisions import RolloutState
@@ -33,6 +34,9 @@ from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefus
 
 INGRESS = "x-swarmlet.ingress"
 """The Compose key to which refusals about ingress routes point."""
+DNS_PORT = 53
+RESOLVER_STUB = "127.0.0.53"
+STOP_PROGRAM = "choose another port, or stop that program"
 
 
 class PortClaim(Struct, frozen=True):
@@ -72,13 +76,15 @@ class PortClaim(Struct, frozen=True):
         addresses = {self.port.host_address, other.port.host_address}
         return addresses == {"127.0.0.1", "::1"} or not addresses.isdisjoint(WILDCARD_ADDRESSES)
 
-    def to_refusal(self, rule: str, why: str, kind: RefusalKind = RefusalKind.INVALID) -> AdmissionRefusal:
+    def to_refusal(
+        self, rule: str, why: str, kind: RefusalKind = RefusalKind.INVALID, remedy: str = "choose another port"
+    ) -> AdmissionRefusal:
         """Build the admission error that rejects this use of a node port."""
         if self.by_ingress:
             message = f"cannot use ingress, which needs port {self.number} on the nodes: {why}"
             key = INGRESS
         else:
-            message = f"cannot use port {self.number}: {why}; choose another port"
+            message = f"cannot use port {self.number}: {why}; {remedy}"
             key = f"ports.{self.number}"
         return AdmissionRefusal(rule, SERVICES + self.service, f"'{self.service}' {message}", kind, key=key)
 
@@ -115,12 +121,46 @@ def check_reserved_ports(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
             why = f"swarmlet's own agent listens there on {format_name_list(agent_nodes)}"
             yield claim.to_refusal("port-reserved", why)
 
-        occupied_nodes = context.foreign_ports.get(claim.number, ())
-        is_occupied_everywhere = bool(occupied_nodes) and len(occupied_nodes) == context.live_node_count
+        obstacles_by_node = _find_foreign_listeners(claim, context)
+        is_occupied_everywhere = bool(obstacles_by_node) and len(obstacles_by_node) == context.live_node_count
         # A port that is occupied on only some nodes is allowed, and is published on the others.
         if is_occupied_everywhere and claim.port.protocol == "tcp":
-            why = f"another program listens there on every node ({format_name_list(occupied_nodes)})"
-            yield claim.to_refusal("port-reserved", why)
+            yield _refuse_occupied_port(claim, obstacles_by_node)
+
+
+def _find_foreign_listeners(claim: PortClaim, context: AdmissionContext) -> dict[str, Sequence[str]]:
+    """Return the nodes on which another program is in a claim's way, each with its addresses, or none for all."""
+    obstacles_by_node: dict[str, Sequence[str]] = {}
+    for node in context.foreign_ports.get(claim.number, ()):
+        addresses = context.foreign_addresses.get((node, claim.number), ())
+        # Only a published port can leave single addresses out. The ingress and a task's own socket need the wildcard.
+        if not addresses or claim.by_ingress or claim.on_host:
+            obstacles_by_node[node] = addresses
+        elif obstacles := list_obstacles(claim.port.host_address, addresses):
+            obstacles_by_node[node] = obstacles
+    return obstacles_by_node
+
+
+def _refuse_occupied_port(claim: PortClaim, obstacles_by_node: Mapping[str, Sequence[str]]) -> AdmissionRefusal:
+    """Build the refusal of a port that other programs use on every node, with the remedy that fits their addresses."""
+    nodes = format_name_list(list(obstacles_by_node))
+    if not all(obstacles_by_node.values()):
+        why = f"another program listens there on every node ({nodes})"
+        return claim.to_refusal("port-reserved", why, remedy=STOP_PROGRAM)
+
+    addresses = sorted(set(chain.from_iterable(obstacles_by_node.values())))
+    if claim.number == DNS_PORT and RESOLVER_STUB in addresses:
+        why = f"systemd-resolved listens on {RESOLVER_STUB} on every node ({nodes})"
+        remedy = 'set DNSStubListener=no in /etc/systemd/resolved.conf, or publish "53:53" without host networking'
+        return claim.to_refusal("port-reserved", why, remedy=remedy)
+
+    why = f"another program listens on {format_name_list(addresses)} with that port, on every node ({nodes})"
+    remedy = f'name a free address, as in "ADDRESS:{claim.number}:{claim.port.target}", or stop that program'
+    if claim.by_ingress:
+        why += "; stop that program, or set proxy.listen_address to a free address on each node"
+    elif claim.on_host:
+        remedy = STOP_PROGRAM
+    return claim.to_refusal("port-reserved", why, remedy=remedy)
 
 
 def new_port_claims(review: AdmissionReview, *, exclude_rollback_ports: bool = False) -> list[PortClaim]:

@@ -35,6 +35,7 @@ RULES = " }; flush ruleset"
         (FACTS, "cpus", inf),
         (FACTS, "vips", {"10.0.0.1" + RULES: records.FloatingIpStatus()}),
         (records.HostPorts(), "agent", (70_000,)),
+        (records.HostPorts(), "bound_addresses", {53: ("nowhere",)}),
         (records.CanaryCounts(window="1"), "requests", -1000),
         (records.NodeUsage(), "metrics", {"t": {"queue": nan}}),
     ],

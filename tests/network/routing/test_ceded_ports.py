@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lab.ports import a_free_port
-from swarmlet.dataplane.protocol.table import PublishedAddress
+from swarmlet.dataplane.protocol.table import NO_ROUTE, PublishedAddress
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, StackName
@@ -23,10 +23,13 @@ class Node:
     def __init__(self, directory: Path, proxy_uid: int = OTHER_UID) -> None:
         self.port = PublishedAddress("", a_free_port())
         self.state = a_state("shop.example.org")
-        self.ceded = CededPorts(directory, NodeId("node1"), proxy_uid)
+        self.ceded = CededPorts(directory, NodeId("node1"), proxy_uid, "::")
 
-    def listen(self) -> socket.socket:
-        return socket.create_server(("127.0.0.1", self.port.port))
+    def listen(self, host: str = "127.0.0.1") -> socket.socket:
+        return socket.create_server((host, self.port.port))
+
+    def list_routed_hosts(self) -> set[str]:
+        return {port.host_address for port in self.ceded.narrow_routes({self.port: NO_ROUTE})}
 
     def deploy(self, stack: str) -> None:
         deployment = Deployment(stack=StackName(stack), number=self.state.revision, created_at=0)
@@ -60,7 +63,7 @@ async def test_port_stays_ceded_after_a_reboot(node: Node, tmp_path: Path) -> No
         assert await node.is_ceded()
 
     node.deploy("shop")
-    node.ceded = CededPorts(tmp_path, NodeId("node1"), OTHER_UID)
+    node.ceded = CededPorts(tmp_path, NodeId("node1"), OTHER_UID, "::")
     await node.ceded.load()
 
     assert await node.is_ceded()
@@ -78,3 +81,33 @@ async def test_port_of_an_outgoing_connection_is_not_ceded(node: Node) -> None:
         source = ("127.0.0.1", node.port.port)
         with socket.create_connection(server.getsockname(), source_address=source):
             assert not await node.is_ceded()
+
+
+async def test_port_is_not_ceded_to_a_program_on_another_address(node: Node) -> None:
+    node.port = node.port._replace(host_address="192.0.2.10")  # it fails because the host lacks the address for now
+
+    with node.listen("127.0.0.53"):
+        assert not await node.is_ceded()
+
+
+async def test_port_that_is_taken_on_loopback_moves_to_the_other_addresses(node: Node, tmp_path: Path) -> None:
+    with node.listen("127.0.0.53"):
+        assert await node.is_ceded()
+    hosts = node.list_routed_hosts()
+    assert "127.0.0.1" in hosts and not hosts & {"", "127.0.0.53"}
+
+    node.ceded = CededPorts(tmp_path, NodeId("node1"), OTHER_UID, "::")
+    await node.ceded.load()
+    assert "127.0.0.1" in node.list_routed_hosts(), "also after a reboot, before the program has started"
+
+    assert await node.is_ceded()
+    node.deploy("shop")
+    assert not await node.is_ceded()
+    assert node.list_routed_hosts() == {""}
+
+
+async def test_localhost_is_left_to_the_other_program_as_a_whole(node: Node) -> None:
+    with node.listen("127.0.0.1"):
+        assert await node.is_ceded()
+
+    assert not node.list_routed_hosts() & {"127.0.0.1", "::1"}

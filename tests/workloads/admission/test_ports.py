@@ -169,6 +169,34 @@ def test_port_used_by_other_programs_is_rejected_only_if_busy_on_every_node() ->
     assert stacks.build_deploy(ClusterState(), publishing(22), 0.0, some).operations
 
 
+def deploy_beside(taken: str, wanted: str = "", **template: object) -> Transaction:
+    """Publish port 53 on a node where another program has it on one address."""
+    node = replace(an_observed_node("n1"), ports=HostPorts(others=(53,), bound_addresses={53: (taken,)}))
+    context = AdmissionContext.from_observed_state(ObservedState({NodeId("n1"): node}), DYNAMIC_PORT_RANGE)
+    ports = (PublishedPort(target=53, published=53, host_address=wanted),)
+    stack = a_stack(a_service(template=a_template(**template).model_copy(update={"ports": ports})))
+    return stacks.build_deploy(ClusterState(), stack, 0.0, context)
+
+
+@pytest.mark.parametrize(
+    ("taken", "wanted"),
+    [("127.0.0.53", ""), ("::ffff:127.0.0.1", "0.0.0.0"), ("192.0.2.9", "192.0.2.10"), ("2001:db8::1", "0.0.0.0")],
+)
+def test_port_that_is_taken_on_loopback_or_on_another_address_is_admitted(taken: str, wanted: str) -> None:
+    assert deploy_beside(taken, wanted).operations
+
+
+@pytest.mark.parametrize(("taken", "wanted"), [("192.0.2.9", ""), ("192.0.2.9", "192.0.2.9"), ("::1", "::1")])
+def test_refusal_names_the_taken_address(taken: str, wanted: str) -> None:
+    with assert_refused("port-reserved", match=f'listens on {taken} .* "ADDRESS:53:53"'):
+        deploy_beside(taken, wanted)
+
+
+def test_host_network_task_is_told_about_the_resolvers_stub() -> None:
+    with assert_refused("port-reserved", match=r"systemd-resolved .* DNSStubListener=no"):
+        deploy_beside("127.0.0.53", options=ContainerOptions(network=NetworkMode.HOST))
+
+
 def test_only_one_of_two_concurrent_claims_for_a_port_commits() -> None:
     cluster = a_cluster()
     one, other = (stacks.build_deploy(cluster.state, publishing(80, name=name), 0.0) for name in ("web", "shop"))
