@@ -67,6 +67,13 @@ class CaRejectedRequest(SwarmletError):
         self.names = names
         self.not_before_s = not_before_s
 
+    def blames_some_name(self, *, is_new_order: bool) -> bool:
+        """Return whether an order with the same names would be rejected again (RFC 8555, §6.7)."""
+        # For an existing order, `malformed` can also mean that it has expired.
+        if self.kind == "malformed":
+            return is_new_order
+        return self.kind in ("rejectedIdentifier", "unsupportedIdentifier", "caa")
+
 
 # ACME resources, reduced to the fields in use
 

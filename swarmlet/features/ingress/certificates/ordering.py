@@ -310,7 +310,8 @@ class AcmeOrderManager:
                 # An account without a URL is registered again in the next pass.
                 await self._records.commit(account.build_update("the CA no longer knows the account", url=""))
             else:
-                await self._abandon_order(stored, AbandonOrder(error.names, str(error)), error.not_before_s)
+                failure = AbandonOrder(error.names, str(error), error.blames_some_name(is_new_order=not order.url))
+                await self._abandon_order(stored, failure, error.not_before_s)
         except (CertificateRefused, DnsChallengeFailed) as error:
             await self._abandon_order(stored, AbandonOrder({}, str(error)))
         except SecretUndecryptable:

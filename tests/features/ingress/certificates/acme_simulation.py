@@ -232,6 +232,7 @@ class SimulatedAuthority:
         """Whether the CA's validation request for a name reaches a cluster node."""
         self.window: tuple[float, float] | None = None
         self.is_renewal_info_down = False
+        self.forbidden_name = ""
 
     @property
     def open_orders(self) -> list[Pending]:
@@ -248,6 +249,11 @@ class SimulatedAuthority:
         if min(map(self._count_tokens, names)) < 1 or made_lately >= ORDERS_IN_3_HOURS_MAX:
             self.limited += 1
             raise CaRejectedRequest("rateLimited", "too many failures or new orders", {}, HOUR_S)
+        # Like Let's Encrypt, it names no subproblem in these two cases.
+        if self.forbidden_name in names:
+            raise CaRejectedRequest("rejectedIdentifier", "a name is forbidden by policy", {}, 0.0)
+        if any(not name.startswith("*.") and f"*.{name.partition('.')[2]}" in names for name in names):
+            raise CaRejectedRequest("malformed", "a name is redundant with a wildcard in the same request", {}, 0.0)
         same = (order for order in self.open_orders if order.names == tuple(names) and order.account == account)
         if self.reuses_orders and (found := next(same, None)):
             return found

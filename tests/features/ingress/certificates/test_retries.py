@@ -163,3 +163,16 @@ def test_failure_under_a_wrong_clock_does_not_delay_the_certificate() -> None:
     run(world, for_s=SOON_S)
 
     assert world.is_served(SHOP)
+
+
+def test_shared_order_that_is_rejected_as_a_whole_is_halved_until_the_bad_name_is_alone() -> None:
+    world = AcmeSimulation()
+    hosts = [f"app{number:02}.example.org" for number in range(16)]
+    world.route(*hosts)
+    world.authority.forbidden_name = hosts[5]
+
+    run(world, for_s=HOUR_S)
+
+    assert [host for host in hosts if not world.is_served(host)] == [hosts[5]]
+    assert [order.names for order in world.orders] == [(hosts[5],)]
+    assert len(world.authority.issued) == 4, "few of the domain's weekly certificates are used"

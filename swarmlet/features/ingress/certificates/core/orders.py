@@ -85,6 +85,8 @@ class AbandonOrder(Struct, frozen=True):
     problems: Mapping[str, str]
     """The problem with each domain name. Empty if the failure is not specific to a name."""
     problem: str = ""
+    blames_some_name: bool = False
+    """Whether the CA has rejected the order's names for good, even if it has not said which."""
 
 
 class WaitForCa(Struct, frozen=True):

@@ -137,8 +137,11 @@ def _group_names(names: list[str]) -> Iterator[tuple[str, ...]]:
     """Yield the groups of new names that will share a certificate. Usually each name gets its own."""
     by_domain: dict[str, list[str]] = {}
     for name in names:
-        parent_domain = wildcard_for(name)  # `*.example.org` for `shop.example.org`
-        by_domain.setdefault(parent_domain, []).append(name)
+        if name.startswith(WILDCARD):
+            yield (name,)  # Let's Encrypt rejects an order with both a wildcard and a name that it covers
+        else:
+            parent_domain = wildcard_for(name)  # `*.example.org` for `shop.example.org`
+            by_domain.setdefault(parent_domain, []).append(name)
     for domain_names in by_domain.values():
         # CAs limit the certificates per domain and week, so many new names in one domain share certificates.
         size = NAMES_PER_CERTIFICATE_MAX if len(domain_names) > SEPARATE_CERTIFICATES_MAX else 1

@@ -45,6 +45,7 @@ def plan_order_retry(
     """Build the transaction that records a failed order and schedules a retry after at least `not_before_s`.
 
     Each name that failed gets a separate order, which backs off. The remaining names are ordered again without delay.
+    If the CA does not say which name it rejects, the order is halved.
     """
     order = stored.value
     failed_names = [name for name in order.names if name in failure.problems]
@@ -76,6 +77,9 @@ def plan_order_retry(
         wait_until = max(now + wait_s, _find_earliest_attempt(failed_order, RESERVED_TOKENS))
     waiting_order = failed_order.model_copy(update={"wait_until": wait_until})
 
+    if failure.blames_some_name and not failed_names and len(order.names) > 1:
+        return _plan_halving(stored, failed_order.model_copy(update={"problem": failure.problem}))
+
     # The order is retried as a whole if the failure concerns no particular name, or if it has only one name.
     if not failed_names or len(order.names) == 1:
         problem = next(iter(failure.problems.values()), failure.problem)
@@ -89,6 +93,22 @@ def plan_order_retry(
         transactions.append(build_write(retry, stored if retry.key == stored.key else None, ""))
     if order.name not in failed_names:
         transactions.append(stored.build_delete())
+    return reduce(Transaction.merge, transactions)
+
+
+def _plan_halving(stored: Versioned[CertificateOrder], failed_order: CertificateOrder) -> Transaction:
+    """Build the transaction that replaces a rejected order by its two halves, which are due soon.
+
+    An order for each name would find the bad name sooner, but use up the domain's weekly limit of certificates.
+    """
+    middle = len(failed_order.names) // 2
+    wait_until = _find_earliest_attempt(failed_order, RESERVED_TOKENS)
+    transactions = []
+    for names in (failed_order.names[:middle], failed_order.names[middle:]):
+        half = failed_order.model_copy(
+            update={"name": names[0], "names": names, "failures": 0, "wait_until": wait_until}
+        )
+        transactions.append(build_write(half, stored if half.key == stored.key else None, "halve a rejected order"))
     return reduce(Transaction.merge, transactions)
 
 

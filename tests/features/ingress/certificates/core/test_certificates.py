@@ -102,6 +102,12 @@ def test_clones_share_a_wildcard_that_production_does_not_depend_on() -> None:
     assert "clones get their own certificates instead" in list_certificate_problems(failing_state, NOW)[0]
 
 
+def test_wildcard_shares_no_order_with_the_names_that_it_covers() -> None:
+    hosts = tuple(f"app{number:02}.example.org" for number in range(11))
+
+    assert set(plan_due_orders(a_state(SHOP), {PARENT, *hosts}, BY_DNS, NOW)) == {(PARENT,), hosts}
+
+
 def test_certificate_that_is_no_longer_renewed_gives_way_to_a_wildcard() -> None:
     wildcard = a_certificate(PARENT)
 
