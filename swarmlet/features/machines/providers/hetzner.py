@@ -7,6 +7,7 @@ resource classes, which load missing attributes with further requests, are not u
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from ipaddress import IPv6Network
 from typing import Any
 
@@ -108,7 +109,10 @@ class HetznerProvider:
             if server_type["name"] not in self._settings.sizes:
                 continue
             # A type may have a price in a location that does not support it.
-            supported_locations = {location["name"] for location in server_type["locations"]}
+            # Offers are stored, so a type that is only out of stock at the moment stays among them.
+            supported_locations = {
+                location["name"] for location in server_type["locations"] if not _is_withdrawn(location)
+            }
             for price in server_type["prices"]:
                 if price["location"] not in supported_locations.intersection(self._settings.locations):
                     continue
@@ -171,6 +175,11 @@ class HetznerProvider:
             response = self._request("POST", "/servers", json=body)
         except _NameTaken:
             return self._find_earlier_server(request)
+        except _InvalidInput:
+            # A type may be withdrawn after the pool has stored its offers. The pool's other offers still work.
+            if self._is_unavailable(request.offer):
+                raise SoldOut(f"{request.offer.size} is not available in {request.offer.location}") from None
+            raise
         # A new server may be off until its actions have started it.
         server = replace(_parse_server(response["server"]), problem="")
         return self._await_actions(server, [response["action"], *response["next_actions"]])
@@ -186,6 +195,18 @@ class HetznerProvider:
             self._request("DELETE", f"/servers/{server.id}")
         except _NotFound:
             return
+
+    def _is_unavailable(self, offer: MachineOffer) -> bool:
+        """Return whether the API confirms that an offer's type cannot be ordered in its location now."""
+        try:
+            server_types = self._list("server_types", name=offer.size)
+        except ProviderFailed:
+            return False
+        for server_type in server_types:
+            for location in server_type["locations"]:
+                if (server_type["name"], location["name"]) == (offer.size, offer.location):
+                    return _is_withdrawn(location) or location.get("available") is False
+        return True
 
     def _check_networks(self) -> None:
         """Check that each network has a subnet in the network zone of each location."""
@@ -298,6 +319,12 @@ class HetznerProvider:
             raise ERROR_TYPES.get(str(error.code), ProviderFailed)(f"{error.message} ({error.code})") from None
         except OSError as error:
             raise ProviderFailed(f"no response from {self._settings.endpoint}: {error}") from None
+
+
+def _is_withdrawn(location: Mapping[str, Any]) -> bool:
+    """Return whether a server type's deprecation in one of its locations has taken effect."""
+    deprecation = location.get("deprecation")
+    return deprecation is not None and datetime.fromisoformat(deprecation["unavailable_after"]) <= datetime.now(UTC)
 
 
 def _parse_server(server: Mapping[str, Any]) -> Server:

@@ -324,3 +324,39 @@ def test_netrc_does_not_replace_the_token(cloud: Cloud, tmp_path: Path, monkeypa
     (tmp_path / "netrc").write_text("default login ada password other\n")
     monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
     assert cloud.connect().list_servers("c") == []
+
+
+def withdraw_cx23(monkeypatch: pytest.MonkeyPatch, **state: object) -> None:
+    monkeypatch.setitem(SERVER_TYPES[0], "locations", [LOCATIONS[0] | state, LOCATIONS[1]])
+
+
+def a_deprecation(year: int) -> dict[str, str]:
+    return {"announced": "2020-01-01T00:00:00Z", "unavailable_after": f"{year}-01-01T00:00:00Z"}
+
+
+@pytest.mark.parametrize(("year", "locations"), [(2021, ["ash"]), (2999, ["fsn1", "ash"])])
+def test_a_size_is_offered_in_a_location_until_it_is_withdrawn_there(
+    cloud: Cloud, monkeypatch: pytest.MonkeyPatch, year: int, locations: list[str]
+) -> None:
+    withdraw_cx23(monkeypatch, deprecation=a_deprecation(year))
+
+    offers = cloud.connect(locations=["fsn1", "ash"]).list_offers()
+
+    assert [offer.location for offer in offers if offer.size == "cx23"] == locations
+
+
+@pytest.mark.parametrize("state", [{"deprecation": a_deprecation(2021)}, {"available": False}])
+def test_a_stored_offer_that_has_become_unavailable_is_sold_out(
+    cloud: Cloud, monkeypatch: pytest.MonkeyPatch, state: dict[str, object]
+) -> None:
+    provider = cloud.connect()
+    request = a_request(provider)
+    cloud.refusals["POST"] = an_error(422, "invalid_input", "unsupported location for server type")
+    with pytest.raises(ProviderRefused) as refusal:
+        provider.create_server(request)
+    assert not isinstance(refusal.value, SoldOut)
+
+    withdraw_cx23(monkeypatch, **state)
+
+    with pytest.raises(SoldOut, match="cx23 is not available in fsn1"):
+        provider.create_server(request)
