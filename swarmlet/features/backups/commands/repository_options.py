@@ -26,6 +26,10 @@ def read_access(
     variables = os.environ if url.startswith("s3:") else {}
     if url.startswith("s3:") and not (variables.get("AWS_ACCESS_KEY_ID") and variables.get("AWS_SECRET_ACCESS_KEY")):
         raise typer.BadParameter("S3 needs the variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+    # AWS's temporary keys begin with ASIA.
+    if variables.get("AWS_SESSION_TOKEN") or variables.get("AWS_ACCESS_KEY_ID", "").startswith("ASIA"):
+        problem = "these S3 keys are temporary, and the cluster could not renew them"
+        raise typer.BadParameter(f"{problem}: use a permanent access key, and unset AWS_SESSION_TOKEN")
     if url.startswith("sftp:") and not (ssh_key and known_hosts):
         raise typer.BadParameter("SFTP needs --ssh-key and --known-hosts")
     password = _read(password_file).rstrip("\r\n")
