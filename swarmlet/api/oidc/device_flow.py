@@ -32,6 +32,7 @@ DEFAULT_INTERVAL_S = 5.0
 DEFAULT_LIFETIME_S = 300.0
 """Assumed for an access token whose lifetime the provider does not state."""
 VERIFIER_BYTES = 32
+GOOGLE_ISSUER = "https://accounts.google.com"
 
 
 class DeviceCode(Struct, frozen=True):
@@ -73,6 +74,8 @@ class OAuthGrantRefused(SwarmletError):
         message = escape_unprintable(f"the provider rejected the request: {code} {description}".strip()[:500])
         if code == "invalid_scope":
             message += ": an admin can choose the scopes with 'swarmlet auth oidc set --scope'"
+        elif code == "invalid_client":
+            message += ": an admin must check the client id, and that it is a public client, which has no secret"
         super().__init__(message)
         self.code = code
 
@@ -120,6 +123,9 @@ async def request_device_code(
     outbound: OutboundRules, client: OidcClient, provider: ProviderMetadata, verifier: str
 ) -> DeviceCode:
     """Start the device flow."""
+    if client.issuer == GOOGLE_ISSUER:
+        problem = "Google's device flow requires a client secret, which swarmlet does not support"
+        raise RequestFailed(client.issuer, f"{problem}; connect Google through a provider such as Keycloak or Dex")
     if not (url := provider.device_authorization_endpoint):
         raise RequestFailed(client.issuer, "the provider does not support the device flow (RFC 8628); enable it there")
     scope = " ".join(client.scopes or _choose_scopes(provider))

@@ -9,6 +9,9 @@ import pytest
 
 from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider, ec_key, signed
 from lab.outbound import LOOPBACK_RULES
+from swarmlet.api.oidc.device_flow import request_device_code
+from swarmlet.api.oidc.discovery import discover_provider
+from swarmlet.outbound.errors import RequestFailed
 from swarmlet.api.oidc.device_flow import OAuthGrantRefused, log_in, refresh
 from swarmlet.api.oidc.id_token import IdTokenRefused
 from swarmlet.api.oidc.keys import FETCH_INTERVAL_S_MIN, KEY_AGE_S_MAX, REFETCH_AFTER_S, fetch_keys
@@ -190,4 +193,19 @@ async def test_device_flow_stops_on_denial_or_expiry(client: OidcClient, provide
     provider.poll_errors = [error]
 
     with pytest.raises(OAuthGrantRefused, match=error):
+        await log_in(LOOPBACK_RULES, client, print)
+
+
+async def test_login_with_google_is_refused_with_the_reason(client: OidcClient) -> None:
+    provider = await discover_provider(LOOPBACK_RULES, client)
+    google = client.model_copy(update={"issuer": "https://accounts.google.com"})
+
+    with pytest.raises(RequestFailed, match="requires a client secret"):
+        await request_device_code(LOOPBACK_RULES, google, provider, "verifier")
+
+
+async def test_client_that_needs_a_secret_gets_a_hint(client: OidcClient, provider: OpenIdProvider) -> None:
+    provider.poll_errors = ["invalid_client"]
+
+    with pytest.raises(OAuthGrantRefused, match="public client"):
         await log_in(LOOPBACK_RULES, client, print)
