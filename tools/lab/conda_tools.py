@@ -37,6 +37,7 @@ VERSIONS = {
     "python3.12": "3.12.15",
     "python3.14": "3.14.8",
     "rclone": "1.73.3",
+    "redis-server": "8.8.0",
     "syft": "1.44.0",
     "traefik": "3.7.1",
 }

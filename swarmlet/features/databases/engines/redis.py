@@ -25,14 +25,16 @@ for word; do
 done
 """
 # Expands a password that the command gives as `$(cat FILE)` or `$VARIABLE`. Then defines `cli`, which runs the client,
-# and `has FIELD:VALUE`, which tests the server's persistence status.
+# and `has FIELD:VALUE`, which tests the server's persistence status. `cli` prints only the server's reply, since the
+# client warns about a password that the server does not need, such as one from a shared env file.
 _CLIENT = r"""case $password in
   '$(cat '*')') password=${password#'$(cat '} && password=$(cat "${password%')'}") ;;
   '$'*) password=$(printenv "$(printf %s "$password" | tr -d '${}')" || printf %s "$password") ;;
 esac
 [ -z "$password" ] || export REDISCLI_AUTH="$password"
 program=$(command -v redis-cli || echo valkey-cli)
-cli() { "$program" -p "$port" ${socket:+-s "$socket"} "$@" 2>&1; }
+client() { "$program" -p "$port" ${socket:+-s "$socket"} "$@"; }
+cli() { client "$@" 2>/dev/null; }
 has() { cli info persistence | grep -q "^$1"; }
 """
 # A server that is not running, is still loading or is only a sentinel has nothing to save.
@@ -42,7 +44,7 @@ has() { cli info persistence | grep -q "^$1"; }
 # `set --` splits the line of `df`, whose fourth column (`$4`) is the free space in KiB.
 _FLUSH = r"""
 is_running '(redis|valkey)-server' || exit 0
-case $(cli ping) in *PONG*) ;; *LOADING*) exit 0 ;; *) fail "cannot log in to save it: $(cli ping)" ;; esac
+case $(cli ping) in *PONG*) ;; *LOADING*) exit 0 ;; *) fail "cannot log in to save it: $(client ping 2>&1)" ;; esac
 ! cli info server | grep -q _mode:sentinel || exit 0
 directory=$(cli config get dir | sed -n 2p)
 case $directory in /*) require_volume "$directory" ;; *) directory= ;; esac
@@ -57,7 +59,7 @@ set -- $(df -Pk "${directory:-.}" 2>/dev/null | tail -n 1)
 needed=$(cli info memory | sed -n 's/^used_memory:\([0-9]*\).*/\1/p')
 [ -z "${4:-}" ] || [ "$4" -gt $((${needed:-0} / 1024 + 32768)) ] || fail "its disk has no room to save it"
 until reply=$(cli bgsave); [ "$reply" = "Background saving started" ]; do
-  case $reply in *"in progress"* | *"child process"*) sleep 1 ;; *) fail "cannot save it: $reply" ;; esac
+  case $reply in *"in progress"* | *"child process"*) sleep 1 ;; *) fail "cannot save it: ${reply:-no reply}" ;; esac
 done
 while has rdb_bgsave_in_progress:1; do sleep 0.2; done
 has rdb_last_bgsave_status:ok || fail "BGSAVE has failed: see its log"
