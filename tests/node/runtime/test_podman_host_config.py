@@ -1,5 +1,6 @@
 """Tests for the settings that correct the engine's defaults. `tests/vm` tries them with AppArmor."""
 
+from swarmlet.node.runtime.podman.host_config import TASK_PROFILE_SOURCE
 from swarmlet.node.runtime.podman.host_config import SpecOverrides, deny_user_namespaces
 
 OVERRIDES = SpecOverrides("/ours.json", "ours")
@@ -25,3 +26,10 @@ def test_a_stricter_seccomp_profile_is_not_widened() -> None:
     }
 
     assert deny_user_namespaces(strict) == strict
+
+
+def test_apparmor_profile_means_the_same_with_every_parser() -> None:
+    lines = [line.strip() for line in TASK_PROFILE_SOURCE.read_text().splitlines()]
+
+    assert lines.index("abi <abi/3.0>,") < lines.index("#include <tunables/global>")
+    assert {"unix,", "deny network alg,", "deny network vsock,"} <= set(lines)

@@ -112,6 +112,7 @@ FLAWED = {
     "warning: Podman 4.5.1 may hang": podman("4.5.1"),
     "note: Podman 4.3.1 copies": podman("4.3.1", copies_hosts_file=True),
     "failure: crun can't start": podman(oci_runtime="crun", has_hybrid_cgroups=True),
+    "warning: the AppArmor profile": podman(task_profile_update="cp"),
     "failure: under crun, Podman's AppArmor": podman(oci_runtime="crun", task_profile_fix="cp"),
     "note: with Podman 5.4.2, an image can create directories on the host (CVE-2026-55686)": escapes("5.4.2", "1.3.3"),
     "note: with runc 1.1.5+ds1, an image can reach": escapes("5.7.1", "1.1.5+ds1"),

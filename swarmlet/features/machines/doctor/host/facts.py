@@ -104,6 +104,8 @@ class PodmanFacts(Struct, frozen=True):
     oci_runtime: str = ""
     task_profile_fix: str = ""
     """The command that installs swarmlet's AppArmor profile, if it is missing and crun would need it."""
+    task_profile_update: str = ""
+    """The command that replaces that profile, if it differs from this release's."""
     runc_version: str = ""
     """Empty if runc is not installed."""
     has_hybrid_cgroups: bool = False

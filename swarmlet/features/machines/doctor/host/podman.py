@@ -19,6 +19,7 @@ from swarmlet.node.runtime.podman.engine_check import RESPONSE_TIMEOUT_S, is_tes
 from swarmlet.node.runtime.podman.host_config import (
     INSTALL_TASK_PROFILE,
     TASK_PROFILE,
+    TASK_PROFILE_SOURCE,
     needs_task_profile,
     read_engine_settings,
 )
@@ -50,12 +51,15 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
     is_delegated = host["cgroupManager"] == "systemd" and {"memory", "pids"} <= {*(host["cgroupControllers"] or ())}
     # `init` and `join` install the AppArmor profile, so its absence is a problem only once the host is configured.
     lacks_profile = config.file.exists() and needs_task_profile() and not TASK_PROFILE.exists()
+    # An upgrade does not replace it.
+    has_other_profile = TASK_PROFILE.exists() and TASK_PROFILE.read_bytes() != TASK_PROFILE_SOURCE.read_bytes()
 
     return PodmanFacts(
         version=version,
         is_tested_version=is_tested_version(version),
         oci_runtime=Path(host["ociRuntime"]["name"]).name,
         task_profile_fix=INSTALL_TASK_PROFILE if lacks_profile else "",
+        task_profile_update=INSTALL_TASK_PROFILE if has_other_profile else "",
         runc_version=_read_runc_version(),
         has_hybrid_cgroups=v2_controllers_file.exists() and bool(v2_controllers_file.read_text().strip()),
         has_limits=not host["security"]["rootless"] or (host["cgroupVersion"] == "v2" and is_delegated),

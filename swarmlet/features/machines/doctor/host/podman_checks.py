@@ -90,6 +90,8 @@ def _check_settings(facts: PodmanFacts) -> Iterator[CheckProblem]:
     if facts.oci_runtime == "crun" and facts.task_profile_fix:
         message = "under crun, Podman's AppArmor profile stops a container's processes from signalling each other"
         yield CheckProblem("failure", message, f"`swarmlet init` and `join` fix this, or {facts.task_profile_fix}")
+    if facts.task_profile_update:
+        yield CheckProblem("warning", "the AppArmor profile of tasks is not this release's", facts.task_profile_update)
     if not facts.has_limits:
         fix = "use cgroups v2, with Delegate=cpu memory pids in user@.service"
         yield CheckProblem("warning", "this rootless Podman can't limit memory and processes", fix)
