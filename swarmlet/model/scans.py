@@ -151,6 +151,8 @@ class ScannerState(StoredModel, key=SCANNER + "state"):
     grype_image: PublicLocation = ""
     version_problem: EncryptedText = ""
     """Why `grype_image` is too old for the last database that it was given."""
+    version_note: EncryptedText = ""
+    """Set if the database has compatible additions that `grype_image` ignores."""
 
     @property
     def next_check_at(self) -> float:

@@ -252,8 +252,8 @@ def test_grype_that_is_too_old_is_reported_until_it_is_replaced(lab: Lab) -> Non
     earlier_problems = lab.voter.get("/v1/status")["problems"]
     assert all(problem.startswith("Deployment") for problem in earlier_problems), earlier_problems
 
-    lab.import_database(*ADVISORIES, schema=(6, 1, 9))
-    assert all("schema 6.1.4, not 6.1.9" in text and "scanning.grype_image" in text for text in reports())
+    lab.import_database(*ADVISORIES, schema=(6, 2, 0))
+    assert all("schema 6.1.4, not 6.2.0" in text and "scanning.grype_image" in text for text in reports())
 
     with pytest.raises(RuntimeError, match="was rejected"):
         lab.import_database(*ADVISORIES, schema=(6, 2, 0), statement=NEWER_ROWS)

@@ -189,7 +189,8 @@ def build_takeover(state: ClusterState, node: NodeId, grype_image: str) -> Trans
     fields: dict[str, object] = {"node": node, "shortages": shortages, "grype_image": grype_image}
     # A different grype image may accept a database that the previous image rejected, so clear the failures.
     if scanner.grype_image not in ("", grype_image):
-        fields |= {"checked_at": 0.0, "database_failure": None, "tool_failure": None, "version_problem": ""}
+        fields |= {"checked_at": 0.0, "database_failure": None, "tool_failure": None}
+        fields |= {"version_problem": "", "version_note": ""}
     return build_scanner_update(state, reason="", **fields)
 
 

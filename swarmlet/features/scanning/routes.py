@@ -167,6 +167,7 @@ def get_database(snapshot: ClusterSnapshot, _call: Call) -> schema.DatabaseView:
         database_problem=scanner.database_failure.reason if scanner.database_failure else "",
         scanner_problem=(find_shortage(snapshot) or problem) if has_scanner else NO_SCANNER,
         version_problem=scanner.version_problem,
+        version_note=scanner.version_note,
     )
 
 

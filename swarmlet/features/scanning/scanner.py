@@ -229,6 +229,7 @@ class Scanner:
                 database_failure=None,
                 tool_failure=None,
                 version_problem=unpacked.version_problem,
+                version_note=unpacked.version_note,
             ).merge(build_tag(state, manifest, DATABASE_REPOSITORY, artifacts.CURRENT_TAG, now))
 
         await self._commit(build)

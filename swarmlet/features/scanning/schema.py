@@ -72,6 +72,8 @@ class DatabaseView(ApiModel):
     """Why no scan can run."""
     version_problem: str
     """Why the configured grype is too old for the database."""
+    version_note: str = ""
+    """Set if the database has compatible additions that the configured grype ignores."""
 
 
 class DatabasePartView(ApiModel):

@@ -63,10 +63,11 @@ class NoRoom(SwarmletError):
 
 
 class UnpackedDatabase(Struct, frozen=True):
-    """When a database was built, and a warning if its schema is newer than grype's."""
+    """When a database was built, and a problem or a note if its schema is newer than grype's."""
 
     built_at: float
     version_problem: str
+    version_note: str
 
 
 class ToolRun(Struct, frozen=True):
@@ -209,19 +210,26 @@ class ScanTools:
         except (ValueError, KeyError, TypeError) as error:
             raise ScanFailed("grype did not report its age and schema") from error
 
+        known_version = ".".join(map(str, known_schema))
+        database_version = ".".join(map(str, database_schema))
+        versions = f"it knows schema {known_version}, not {database_version}"
         problem = ""
-        if database_schema > known_schema:
-            known_version = ".".join(map(str, known_schema))
-            database_version = ".".join(map(str, database_schema))
-            versions = f"{known_version}, not {database_version}"
-            problem = f"{too_old} (it knows schema {versions}), so findings may be wrong: {UPGRADE_HINT}"
+        note = ""
+        # The third number counts compatible additions, and rises about once a month.
+        if database_schema[:2] > known_schema[:2]:
+            problem = f"{too_old} ({versions}), so findings may be wrong: {UPGRADE_HINT}"
+        elif database_schema > known_schema:
+            note = (
+                f"{self.grype_image} ignores the database's latest additions ({versions}), so it may report "
+                f"vulnerabilities that do not apply: {UPGRADE_HINT}"
+            )
 
         def install() -> None:
             self._databases.mkdir(exist_ok=True)
             self._output.rename(self._database_path(digest))
 
         await asyncio.to_thread(install)
-        return UnpackedDatabase(built_at, problem)
+        return UnpackedDatabase(built_at, problem, note)
 
     async def remove_database(self) -> None:
         """Delete the unpacked database."""

@@ -149,6 +149,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "StackUpdates.behind_since": VersionedFeature(4, "reminders of updates", instead=DowngradeAction.DEFAULT),
     "ImageManifest.pulled_digests": VersionedFeature(4, "updates of adopted images", instead=DowngradeAction.DEFAULT),
     "HostPorts.bound_addresses": VersionedFeature(4, "shared port numbers", instead=DowngradeAction.DEFAULT),
+    "ScannerState.version_note": VersionedFeature(4, "notes on grype", instead=DowngradeAction.DEFAULT),
     "RepositoryWatch.channels": VersionedFeature(4, "pre-releases", instead=DowngradeAction.DEFAULT),
 }
 """Keyed by 'Model.field' or 'Enum.value'.

@@ -281,7 +281,7 @@ class ScanningSettings(ConfigSection):
     """Where grype's database is downloaded from. If empty, use `swarmlet image db import`."""
     syft_image: str = "docker.io/anchore/syft:v1.44.0"
     """The image that lists an image's packages."""
-    grype_image: str = "docker.io/anchore/grype:v0.110.0"
+    grype_image: str = "docker.io/anchore/grype:v0.124.0"
     """The image that matches packages against the database."""
     memory: values.SizeBytes = Field(default=2048 * MIB, ge=128 * MIB, examples=["2GiB"])
     """Memory limit of a scan, unless the node has less to spare. An image that needs more is reported as unknown."""

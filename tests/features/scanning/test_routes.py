@@ -123,6 +123,16 @@ async def test_grype_that_is_too_old_is_reported_by_status_and_inspect(api: Guar
     assert ScanningComponent(api.agent).problems() == ["grype is too old"]
 
 
+async def test_additions_to_the_schema_are_noted_only_by_inspect(api: GuardedApi) -> None:
+    await update_scanner(api, version_note="grype ignores additions")
+    environment = {"SWARMLET_ADDR": str(api.address), "SWARMLET_TOKEN": TOKEN}
+
+    result = await asyncio.to_thread(CliRunner().invoke, app, "image db inspect", env=environment)
+
+    assert "grype ignores additions" in result.output
+    assert list_scanner_problems(api.agent.take_snapshot()) == []
+
+
 async def test_debug_container_follows_a_blocking_policy(api: GuardedApi) -> None:
     compose = json.dumps({"services": {"web": {"image": "localhost/web"}}})
     assert (await send(api, TOKEN, "PUT", "stacks/bank", json={"compose": compose}))[0] == 200

@@ -160,14 +160,19 @@ async def grype(tmp_path: Path) -> ScanTools:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("schema", "is_newer"), [((6, 0, 9), False), ((6, 1, 4), False), ((6, 1, 10), True)])
-async def test_real_grype_loads_a_newer_schema_with_a_warning(
-    grype: ScanTools, schema: tuple[int, int, int], is_newer: bool
+@pytest.mark.parametrize(
+    ("schema", "has_note", "has_problem"),
+    [((6, 0, 9), False, False), ((6, 1, 4), False, False), ((6, 1, 10), True, False), ((6, 2, 0), False, True)],
+)
+async def test_real_grype_loads_a_newer_schema_which_is_a_problem_unless_it_only_adds(
+    grype: ScanTools, schema: tuple[int, int, int], has_note: bool, has_problem: bool
 ) -> None:
     unpacked = await grype.unpack_database(write_database(grype.input / "archive", [], schema=schema), "sha256:0")
 
-    assert ("schema 6.1.4, not 6.1.10" in unpacked.version_problem) is is_newer
-    assert ("scanning.grype_image" in unpacked.version_problem) is is_newer
+    assert (bool(unpacked.version_problem), bool(unpacked.version_note)) == (has_problem, has_note)
+    assert ("schema 6.1.4, not 6.1.10" in unpacked.version_note) is has_note
+    assert ("schema 6.1.4, not 6.2.0" in unpacked.version_problem) is has_problem
+    assert ("scanning.grype_image" in unpacked.version_problem) is has_problem
 
 
 @pytest.mark.full

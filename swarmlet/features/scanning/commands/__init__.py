@@ -158,4 +158,6 @@ def _format_database(view: DatabaseView) -> list[str]:
         lines.append(f"scans cannot run: {view.scanner_problem}")
     if view.version_problem and view.version_problem != view.database_problem:
         lines.append(view.version_problem)
+    elif view.version_note:
+        lines.append(view.version_note)
     return lines
