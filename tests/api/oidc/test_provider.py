@@ -9,10 +9,8 @@ import pytest
 
 from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider, ec_key, signed
 from lab.outbound import LOOPBACK_RULES
-from swarmlet.api.oidc.device_flow import request_device_code
+from swarmlet.api.oidc.device_flow import OAuthGrantRefused, log_in, refresh, request_device_code
 from swarmlet.api.oidc.discovery import discover_provider
-from swarmlet.outbound.errors import RequestFailed
-from swarmlet.api.oidc.device_flow import OAuthGrantRefused, log_in, refresh
 from swarmlet.api.oidc.id_token import IdTokenRefused
 from swarmlet.api.oidc.keys import FETCH_INTERVAL_S_MIN, KEY_AGE_S_MAX, REFETCH_AFTER_S, fetch_keys
 from swarmlet.api.oidc.verifier import LoginVerifier

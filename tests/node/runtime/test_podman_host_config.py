@@ -1,7 +1,6 @@
 """Tests for the settings that correct the engine's defaults. `tests/vm` tries them with AppArmor."""
 
-from swarmlet.node.runtime.podman.host_config import TASK_PROFILE_SOURCE
-from swarmlet.node.runtime.podman.host_config import SpecOverrides, deny_user_namespaces
+from swarmlet.node.runtime.podman.host_config import TASK_PROFILE_SOURCE, SpecOverrides, deny_user_namespaces
 
 OVERRIDES = SpecOverrides("/ours.json", "ours")
 

@@ -174,7 +174,7 @@ def deploy_beside(taken: str, wanted: str = "", **template: object) -> Transacti
     node = replace(an_observed_node("n1"), ports=HostPorts(others=(53,), bound_addresses={53: (taken,)}))
     context = AdmissionContext.from_observed_state(ObservedState({NodeId("n1"): node}), DYNAMIC_PORT_RANGE)
     ports = (PublishedPort(target=53, published=53, host_address=wanted),)
-    stack = a_stack(a_service(template=a_template(**template).model_copy(update={"ports": ports})))
+    stack = a_stack(a_service(template=a_template().model_copy(update={"ports": ports, **template})))
     return stacks.build_deploy(ClusterState(), stack, 0.0, context)
 
 
