@@ -34,7 +34,7 @@ CLIENT = "import socket, sys; print(socket.create_connection((sys.argv[1], 53), 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Cluster]:
-    with cluster(1, "podman") as lab:
+    with cluster(1, "podman", can_lose_power=True) as lab:
         lab.start()
         yield lab
 

@@ -59,7 +59,8 @@ async def collect_reply(
             gaps[GAPS_MAX:] = ["there are more gaps than these"]
         lines = []
         for line in findings.lines:
-            lines.append(ArchivedLine.from_sources(line, line.source, node=names.get(line.node, line.node)))
+            node = names.get(line.node, line.node)
+            lines.append(ArchivedLine.from_sources(line, line.source, node=node, exact_base64=""))
         return LogSearchReply(lines=lines, gaps=gaps, unreached=unreached, is_truncated=findings.is_truncated)
 
     return await asyncio.to_thread(build_reply)
