@@ -19,8 +19,10 @@ REHEARSALS = Feature(
     _load,
     public=(
         "activity",
+        "backlog",
         "core.comparison",
         "core.differences",
+        "core.live_changes",
         "core.mirrored",
         "core.profiles",
         "core.responses",
