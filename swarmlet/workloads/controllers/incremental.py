@@ -119,7 +119,7 @@ class _PassCache(Struct):
     garbage_free_revision: int = 0
     """The last store revision at which a pass found nothing to clean up. Cleanup is skipped until the next commit."""
     services_to_revisit: frozenset[ServiceId] = frozenset()
-    """Services that the next pass must reconcile again, because the last one wrote to them or was aborted."""
+    """Services that the next pass must reconcile again, because the last one wrote, deferred or was aborted."""
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
     """Why each service has not reached its desired state, as of the last pass that reconciled it."""
     awaiting_capacity: frozenset[ServiceId] = frozenset()
@@ -142,8 +142,8 @@ class _PassCache(Struct):
     def record_pass(self, result: ReconcileResult, decisions: ServiceDecisions) -> None:
         """Update the cache with the outcome of a finished pass."""
         # A proposed transaction may be rejected, which leaves no change for the next pass to detect. So every service
-        # with a transaction is reconciled again.
-        self.services_to_revisit = frozenset(result.service_transactions)
+        # with a transaction is reconciled again. So is one with a deferred stop, since other stops may wait for it.
+        self.services_to_revisit = frozenset(result.service_transactions) | decisions.deferring_stops
         self.problems = result.problems
         # Garbage collection is among the independent transactions, so without any there was nothing to clean up.
         if not result.independent_transactions:

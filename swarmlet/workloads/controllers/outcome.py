@@ -151,6 +151,8 @@ class ServiceDecisions(Struct):
     """The services that an incremental pass reconciled, whether or not it changed them; empty after a full pass."""
     requesting_capacity: frozenset[ServiceId] = frozenset()
     """The services that needed a node for a new task in this pass, whether or not one was found."""
+    deferring_stops: frozenset[ServiceId] = frozenset()
+    """The services with a task whose stop waits for another service."""
     node_dependent_steps: list[Transaction] = field(default_factory=list)
     """Task changes that follow from a node update in this pass, and so must commit together with that update."""
     service_transactions: dict[ServiceId, list[Transaction]] = field(default_factory=dict)

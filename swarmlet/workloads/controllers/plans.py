@@ -8,6 +8,7 @@ task.
   the budget. Otherwise two pods could wait for each other.
 - Groups that need the least budget go first. A task that need not leave stays while no node suits its whole group.
 - After a drain's deadline tasks stop regardless (see `services.planner`).
+- Any of these stops may then wait for `depends_on` (see `stop_order`), also within a pod.
 """
 
 from collections import Counter, defaultdict
@@ -22,6 +23,7 @@ from swarmlet.workloads.controllers.jobs.runs import JobRunPlan, plan_runs
 from swarmlet.workloads.controllers.services.eviction import DisruptionBudget, may_stop_first
 from swarmlet.workloads.controllers.services.plan import ServicePlan
 from swarmlet.workloads.controllers.services.planner import plan_service
+from swarmlet.workloads.controllers.stop_order import defer_stops
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.pods import PodKey, pod_key_of
 from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord
@@ -50,6 +52,7 @@ class ReconcilePlans(Struct, frozen=True):
                 plans.runs.update(plan_one_off_runs(view, stored))
         # This needs all plans, because a pod is evicted as a whole, within the budgets of all its services.
         stop_evicted_groups(view, plans.services)
+        defer_stops(view, plans.services)
         return plans
 
     def __or__(self, other: "ReconcilePlans") -> "ReconcilePlans":

@@ -274,6 +274,7 @@ def _build_decisions(
     waiting_services = {id_ for id_, plan in plans.services.items() if plan.vacancies or plan.waits_for_data_node}
     waiting_jobs = {plan.service.id for plan in plans.runs.values() if plan.vacancies}
     decisions.requesting_capacity = frozenset(waiting_services | waiting_jobs)
+    decisions.deferring_stops = frozenset(id_ for id_, plan in plans.services.items() if plan.deferred_stops)
     return decisions
 
 

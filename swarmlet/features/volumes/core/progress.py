@@ -18,7 +18,7 @@ from swarmlet.features.volumes.core.operations import (
     find_set_operations,
     volumes_of,
 )
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, stack_of
 from swarmlet.model.objects import NODES, Task
 from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, merge_all
@@ -33,6 +33,7 @@ from swarmlet.model.volumes import (
     Volume,
     VolumeOperation,
 )
+from swarmlet.workloads.controllers.dependency_status import ORDER_WAIT_S, map_dependents
 from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available, is_lost, is_missing, live_report, node_name
@@ -334,7 +335,10 @@ class _Progress:
         if operation.step is OperationStep.STOPPING:
             tasks = tasks_using(self._state, (ref.name for ref in operation.volumes))
             stop_timeout_s = max((task.template.stop_timeout_s for task in tasks), default=0)
-            if self._elapsed_s < RESPONSE_TIMEOUT_S + stop_timeout_s:
+            # Their stops may first wait for other services (`controllers.stop_order`).
+            stacks = {stack_of(task.service) for task in tasks}
+            order_wait_s = ORDER_WAIT_S if map_dependents(self._state, stacks) else 0.0
+            if self._elapsed_s < RESPONSE_TIMEOUT_S + order_wait_s + stop_timeout_s:
                 return ""
             return f"the tasks on {self._name(operation.source)} are not known to have stopped: see 'swarmlet ps'"
 

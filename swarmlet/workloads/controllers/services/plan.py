@@ -117,6 +117,8 @@ class ServicePlan(Plan, kw_only=True):
 
     `plans.stop_evicted_groups` stops them as far as the disruption budget (`max_unavailable`) allows.
     """
+    deferred_stops: dict[TaskId, StopDecision] = field(default_factory=dict)
+    """Stops that wait for another service (see `stop_order`). Their tasks are in no slot, as if they were stopping."""
     budget_exempt_task_ids: frozenset[TaskId] = frozenset()
     """Tasks that are not serving but do not count against the disruption budget of evictions."""
     waits_for_data_node: bool = False
@@ -142,7 +144,7 @@ class ServicePlan(Plan, kw_only=True):
                 continue
             last_task = self.newest_tasks[key]
             # A stop that this pass has planned is not in the stored task yet.
-            planned_stop = self.stops.get(last_task.id)
+            planned_stop = self.stops.get(last_task.id) or self.deferred_stops.get(last_task.id)
             stop_code = last_task.task.stop_code if planned_stop is None else planned_stop.code
             if stop_code is StopCode.VOLUME:
                 return True

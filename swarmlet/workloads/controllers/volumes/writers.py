@@ -1,6 +1,6 @@
 """Decide which tasks must stop because of their volumes, and which old tasks a new writer of a volume must wait for.
 
-- A task stops at once, outside any disruption budget, if an operation needs its volumes or if they are no longer the
+- A task stops outside any disruption budget if an operation needs its volumes or if they are no longer the
   ones that it must mount. Its slot is then refilled like that of a lost task, so no failure is counted.
 - A task that writes a volume is not created while an earlier writer may run. Replicas in `shared` mode, other services
   and jobs that mount the same volume, and one-off commands are intended writers and run side by side.
@@ -20,7 +20,8 @@ from swarmlet.model.volume_claims import (
     is_node_local,
     volume_problem,
 )
-from swarmlet.model.volumes import CopyRole, OperationKind
+from swarmlet.model.volumes import CopyRole, OperationKind, Volume
+from swarmlet.workloads.controllers.dependencies import find_dependencies
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.pods import pod_key_of
 from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord
@@ -59,7 +60,7 @@ def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) 
     if task.volumes:
         return ""
     # A task without volumes of its own must still follow those of its pod.
-    return _pod_volume_elsewhere(view, task)
+    return _pod_volume_elsewhere(view, task) or _pod_volume_leaving(view, service, task)
 
 
 def _must_stop_for_operations(view: ClusterView, record: TaskRecord) -> bool:
@@ -89,23 +90,41 @@ def _must_stop_for_operations(view: ClusterView, record: TaskRecord) -> bool:
 
 def _pod_volume_elsewhere(view: ClusterView, task: Task) -> str:
     """Return a reason to stop a pod member if the other members' volumes are on a different node; otherwise empty."""
+    volumes = _list_pod_volumes(view, task)
+    # If the pod's volumes are on several nodes, moving the task would not help.
+    data_nodes = {volume.node for volume in volumes}
+    if len(data_nodes) != 1 or task.node in data_nodes:
+        return ""
+    return f"volume {volumes[0].name} of its pod is on {view.node_name(volumes[0].node)}"
+
+
+def _pod_volume_leaving(view: ClusterView, service: Service, task: Task) -> str:
+    """Return a reason to stop a pod member that depends on another one, if the pod's volumes are about to leave.
+
+    It would have to follow them anyway, and by then its dependency would have stopped.
+    """
+    for volume in _list_pod_volumes(view, task):
+        operation = view.state.operation_of(volume)
+        if operation is None or operation.kind is not OperationKind.MOVE or not operation.blocks_tasks:
+            continue
+        dependency_pods = {dependency.spec.template.pod for dependency in find_dependencies(view.state, [service])}
+        if operation.target != task.node and task.template.pod in dependency_pods:
+            return f"volume {volume.name} of its pod has a move in progress"
+    return ""
+
+
+def _list_pod_volumes(view: ClusterView, task: Task) -> list[Volume]:
+    """Return the existing local volumes that the members of a task's pod instance mount."""
     pod = pod_key_of(task)
     if pod is None:
-        return ""
-
-    # Collect the existing local volumes that the members of this pod instance mount.
+        return []
     volumes = []
     for member in view.pods.members.get((pod.stack, pod.pod), ()):
         for claim in view.volumes.usage.claims.get(Replica(member.id, task.slot), ()):
             stored = view.state.volumes.get(claim.name)
             if stored and stored.value.is_provisioned and is_node_local(view.state, claim):
                 volumes.append(stored.value)
-
-    # If the pod's volumes are on several nodes, moving the task would not help.
-    data_nodes = {volume.node for volume in volumes}
-    if len(data_nodes) != 1 or task.node in data_nodes:
-        return ""
-    return f"volume {volumes[0].name} of its pod is on {view.node_name(volumes[0].node)}"
+    return volumes
 
 
 def find_earlier_writer(
