@@ -162,7 +162,7 @@ class TaskStatus(FrozenModel):
     message: PublicReport = ""
     """Human-readable reason for the current phase; the engine's message if the engine failed."""
     is_blocked: bool = False
-    """It waits for another task to release a host port or a volume."""
+    """It waits for another task to release a host port or a volume, or for a dependency to come up."""
     is_image_unavailable: bool = False
     """`message` is that of a failed pull."""
     is_engine_damaged: bool = False

@@ -5,19 +5,21 @@
 - Each task has its own `TaskRunner`, so a slow pull or hung engine call blocks no other task.
 - Engine events give fast reactions; container listings give correctness. A listing follows each RESYNC event and runs
   every `resync_s`. It corrects each task's state and reveals orphaned containers.
+- Tasks start, and stop at the host's shutdown, in the order that `tasks.order` decides.
 - Cancelling `run` leaves containers running. The next start adopts them by their labels.
 """
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from types import MappingProxyType
 
 import structlog
 from msgspec.structs import replace
 
 from swarmlet._util.supervision import LoopSupervisor
+from swarmlet._util.waiting import wait_for_event
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
@@ -46,11 +48,14 @@ from swarmlet.node.tasks.events import (
     RetryRequested,
     VolumesChanged,
 )
+from swarmlet.node.tasks.order import LocalTask, OrderInput, decide_waits
 from swarmlet.node.tasks.runner import RunnerContext, TaskHooks, TaskRunner
 
 log = structlog.get_logger()
 
 SHUTDOWN_POLL_S = 0.1
+ORDER_POLL_S = 0.2
+"""How often the dependencies of a waiting task are examined."""
 RESTART_ADVICE = "run 'systemctl restart podman' on this node, which leaves containers running"
 RETRYABLE_PHASES = (Phase.PENDING, Phase.BACKOFF)
 NOTHING_UNREADABLE: Mapping[TaskId, str] = MappingProxyType({})
@@ -111,6 +116,7 @@ class NodeReconciler:
         self._listing_requested = asyncio.Event()
         self._loop_supervisor = LoopSupervisor(time.monotonic)
         self._is_host_stopping = False
+        self._has_start_waits = False
         self._listing_problem = ""
 
         self._table = table
@@ -169,6 +175,9 @@ class NodeReconciler:
         """Allow an exclusive task to run for `duration_s` seconds from now. Does not block."""
         self._lease_ends[task] = self._clock() + duration_s
         if (runner := self._runners.get(task)) is not None:
+            # The lease may start the task at once, so its dependencies are examined first.
+            if runner.task is not None and runner.task_state.awaits_ordered_start:
+                self._assign_tasks_to_runners()
             runner.handle_event(LeaseExtended(self._lease_ends[task]))
 
     def retry(self, task: TaskId) -> None:
@@ -190,27 +199,31 @@ class NodeReconciler:
             runner.set_context(self._context)
 
     async def stop_tasks_for_shutdown(self) -> None:
-        """Drain and stop all tasks, each by its own rules, and wait until none runs or the time is up."""
+        """Drain and stop all tasks by their own rules, dependents first, and wait until none runs or the time is up."""
         self._is_host_stopping = True
         settings = self._settings
-        # Wait as long as the slowest task may take to drain and stop, but not longer than the shutdown timeout.
         longest_stop_s = 0.0
         for task in self._table.local_tasks():
             drain_s = max(task.template.drain_s, settings.drain_s)
             longest_stop_s = max(longest_stop_s, drain_s + task.template.stop_grace_period_s)
-        timeout_s = min(longest_stop_s + settings.query_timeout_s, settings.shutdown_timeout_s)
 
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while True:
-                    # Send the event in every round: after an internal error, a runner replaces its state machine with a
-                    # new one that does not know about the shutdown.
-                    for runner in list(self._runners.values()):
-                        if not runner.task_state.is_host_stopping:
-                            runner.handle_event(HostShuttingDown())
-                    if not any(runner.task_state.is_active for runner in self._runners.values()):
-                        return
-                    await asyncio.sleep(SHUTDOWN_POLL_S)
+        # After the last task has been told, wait as long as the slowest may take, but not beyond the shutdown timeout.
+        began_at = self._clock()
+        elapsed_s = 0.0
+        last_wait_s = 0.0
+        while elapsed_s < min(last_wait_s + longest_stop_s + settings.query_timeout_s, settings.shutdown_timeout_s):
+            waits = self._decide_waits(self._table.local_tasks(), shutdown_s=elapsed_s)
+            # Send the event in every round: after an internal error, a runner replaces its state machine with a new one
+            # that does not know about the shutdown.
+            for task_id, runner in list(self._runners.items()):
+                if task_id not in waits and not runner.task_state.is_host_stopping:
+                    runner.handle_event(HostShuttingDown())
+            if not any(runner.task_state.is_active for runner in self._runners.values()):
+                return
+            await asyncio.sleep(SHUTDOWN_POLL_S)
+            elapsed_s = self._clock() - began_at
+            if waits:
+                last_wait_s = elapsed_s
         log.warning("tasks_left_running_at_shutdown")
 
     async def send_signal(self, task: TaskId, number: int) -> None:
@@ -325,7 +338,10 @@ class NodeReconciler:
         if self._desired_tasks is not None:
             self._desired_changed.set()
         while True:
-            await self._desired_changed.wait()
+            if self._has_start_waits:
+                await wait_for_event(self._desired_changed, ORDER_POLL_S)
+            else:
+                await self._desired_changed.wait()
             self._assign_tasks_to_runners()
             if not self._table.is_listed:
                 self._listing_requested.set()
@@ -335,6 +351,8 @@ class NodeReconciler:
         self._desired_changed.clear()
         desired = self._desired_tasks
         assert desired is not None
+        start_waits = self._decide_waits(desired.values())
+        self._has_start_waits = bool(start_waits)
         for task_id, task in desired.items():
             # No new task is taken on while the host shuts down.
             if self._is_host_stopping and task_id not in self._runners:
@@ -342,7 +360,7 @@ class NodeReconciler:
             # After the first listing every container has a runner, so a task without a runner has no container.
             existing_runner = self._runners.get(task_id)
             runner = existing_runner or self._start_runner(task_id, has_no_container=self._table.is_listed)
-            runner.assign(task, self._restriction_of(task_id))
+            runner.assign(task, self._restriction_of(task_id), start_waits.get(task_id, ()))
             # The task's lease may have been granted before its runner existed.
             if existing_runner is None and (lease_end := self._lease_ends.get(task_id)) is not None:
                 runner.handle_event(LeaseExtended(lease_end))
@@ -361,6 +379,36 @@ class NodeReconciler:
             is_busy_with_volumes = state.pending_operation is not None and runner.task and runner.task.volumes
             if state.retries.volume_failures or is_busy_with_volumes:
                 runner.handle_event(VolumesChanged())
+
+    def _decide_waits(self, tasks: Iterable[Task], shutdown_s: float | None = None) -> dict[TaskId, tuple[str, ...]]:
+        """Return the tasks that wait for other services before they start or, at a shutdown, stop."""
+        hooks = self._context.hooks
+        inputs = OrderInput(
+            node=self._node_id,
+            tasks=[self._describe_for_order(task) for task in tasks],
+            state=hooks.state(),
+            observed=hooks.observed(),
+            settings=self._settings,
+            now=self._wall_clock(),
+            is_confirmed=self._restartable_tasks is None,
+            shutdown_s=shutdown_s,
+        )
+        return decide_waits(inputs)
+
+    def _describe_for_order(self, task: Task) -> LocalTask:
+        runner = self._runners.get(task.id)
+        state = runner.task_state if runner else None
+        # The runner of a new or resumed task does not know about it yet.
+        if state is None or state.task is None or state.task.resumptions != task.resumptions:
+            return LocalTask(task, status=None)
+        return LocalTask(
+            task,
+            self._statuses.get(task.id),
+            is_active=state.is_active,
+            awaits_start=state.awaits_ordered_start,
+            awaits_quorum=state.awaits_quorum,
+            held_s=0.0 if state.held_since is None else self._clock() - state.held_since,
+        )
 
     def _restriction_of(self, task: TaskId) -> Restriction | None:
         """Return what a task may do while the list of tasks may be outdated, or None if the list is current."""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
 from swarmlet.model.objects import DesiredTaskState, Task
-from swarmlet.model.observed import Endpoint, Health, Phase, TaskStatus
+from swarmlet.model.observed import Endpoint, Health, ObservedState, Phase, TaskStatus
 from swarmlet.model.spec import (
     HealthCheck,
     HttpProbe,
@@ -21,6 +21,7 @@ from swarmlet.model.spec import (
     RestartPolicy,
     TaskTemplate,
 )
+from swarmlet.model.state import ClusterState
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.image_source import ImageProvider
@@ -321,6 +322,8 @@ def a_reconciler(
 ) -> NodeReconciler:
     """Build a reconciler for tasks without secrets or volumes, except as far as `hooks` supply them."""
     plain = TaskHooks(
+        state=ClusterState,
+        observed=ObservedState,
         network=lambda _service: ENGINE_DEFAULT_NETWORK,
         wait_for_network=lambda _task: asyncio.sleep(0),
         starting=lambda _task: nullcontext(),

@@ -135,6 +135,8 @@ class TasksComponent(AgentComponent):
     def _build_reconciler(self, image_source: ImageProvider) -> NodeReconciler:
         cluster = self._cluster
         hooks = TaskHooks(
+            state=lambda: cluster.state,
+            observed=cluster.membership.observed,
             network=self._network_of,
             wait_for_network=partial(
                 wait_for_task_network,

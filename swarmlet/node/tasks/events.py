@@ -44,6 +44,8 @@ class TaskAssigned(Struct, frozen=True):
     """The task was resumed, and no agent has started its container since."""
     is_on_trial: bool = False
     """The task's revision is being rolled out, so that a stricter check fails a release and not a running service."""
+    awaited_dependencies: tuple[str, ...] = ()
+    """The names of the services that must come up before the task's container starts (see `order`)."""
 
 
 class ContainerListed(Struct, frozen=True):

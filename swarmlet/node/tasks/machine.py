@@ -24,12 +24,14 @@ process that enforces the expiry, kills the task (see `model.exclusive`).
 its exit code does not tell whether it finished its work.
 11. Under a `Restriction`, no container is created or removed, and an orphan is not stopped.
 12. A resumed task starts its existing container once, whatever its restart policy says about the earlier run.
+13. A task that awaits its dependencies (see `order`) gets its image and its container, but stays pending.
 """
 
 from swarmlet.model.exclusive import EXPIRY_GRACE_S, STOP_AHEAD_S
 from swarmlet.model.ids import TaskId
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.observed import Health, Phase, TaskStatus
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.spec import CommandProbe
 from swarmlet.node.runtime.interface import ContainerState, ImageUnavailable, VolumeInUse
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
@@ -135,6 +137,10 @@ class TaskStateMachine:
             self._begin_operation(events.RemoveContainer(state.container))
             return
 
+        if has_container and state.awaited_dependencies:
+            state.held_since = now if state.held_since is None else state.held_since
+            return
+
         state.restarts.record_start()
         if not has_container and not state.image.is_present:
             template = task.template
@@ -147,6 +153,7 @@ class TaskStateMachine:
             assert state.container is not None
             # Set this before the call, because the container may be running even if the call times out.
             state.is_start_outcome_unknown = True
+            state.held_since = None
             self._begin_operation(events.StartContainer(state.container))
 
     def _is_lease_missing_or_expiring(self, now: float) -> bool:
@@ -343,10 +350,10 @@ class TaskStateMachine:
         is_ready = health is Health.HEALTHY and not unready
         if is_ready:
             self._never_served = False
-        # A task is blocked while it waits for another task to release a volume or a host port.
+        # A task is blocked while it waits for another task to release a volume or a host port, or to come up.
         waits_for_volume = state.retries.has_failed_with(VolumeInUse)
-        waits_only_for_port = bool(state.blocked_by) and not state.retries.reason
-        is_blocked = waits_for_volume or waits_only_for_port
+        waits_only_for_task = bool(state.blocked_by or state.awaited_dependencies) and not state.retries.reason
+        is_blocked = waits_for_volume or waits_only_for_task
         # A restarted agent that has not inspected the container yet cannot tell whether the task is running.
         # After a fault of the engine, only the container's existence is in doubt.
         is_engine_damaged = bool(state.retries.damage) and state.retries.reason in ("", state.retries.damage)
@@ -407,7 +414,7 @@ class TaskStateMachine:
             return Phase.STARTING
         if state.has_ended:
             return Phase.EXITED
-        if state.restarts.due_at is not None and not state.awaits_quorum:
+        if state.restarts.due_at is not None and not state.awaits_quorum and state.held_since is None:
             return Phase.BACKOFF
         return Phase.PENDING
 
@@ -419,15 +426,8 @@ class TaskStateMachine:
         if state.retries.damage and state.wants_to_run:
             return state.retries.damage
 
-        # Something prevents the task from running.
-        if state.is_host_stopping and phase in (Phase.PENDING, Phase.RUNNING):
-            return "its host is shutting down"
-        if state.awaits_quorum and not self._is_lease_expiring:
-            return "waiting for a quorum: no leader has confirmed that it should start"
-        if self._is_lease_expiring and phase in (Phase.PENDING, Phase.RUNNING):
-            return "waiting for its lease: no leader has confirmed that it may run here"
-        if state.blocked_by is not None and phase is Phase.PENDING:
-            return f"waiting for task {state.blocked_by} to stop and release its host port"
+        if obstacle := self._describe_obstacle(phase):
+            return obstacle
 
         # The task is stopping or has exited.
         if phase in (Phase.STOPPING, Phase.STOPPED):
@@ -448,3 +448,18 @@ class TaskStateMachine:
             return state.run.evidence
         messages = [tracker.message for tracker in (state.run.health, state.run.readiness) if tracker is not None]
         return next((message for message in messages if message), "")
+
+    def _describe_obstacle(self, phase: Phase) -> str:
+        """Return what prevents the task from running, or "" if nothing does."""
+        state = self.task_state
+        if state.is_host_stopping and phase in (Phase.PENDING, Phase.RUNNING):
+            return "its host is shutting down"
+        if state.awaits_quorum and not self._is_lease_expiring:
+            return "waiting for a quorum: no leader has confirmed that it should start"
+        if self._is_lease_expiring and phase in (Phase.PENDING, Phase.RUNNING):
+            return "waiting for its lease: no leader has confirmed that it may run here"
+        if state.blocked_by is not None and phase is Phase.PENDING:
+            return f"waiting for task {state.blocked_by} to stop and release its host port"
+        if state.awaited_dependencies and phase is Phase.PENDING:
+            return f"waiting for {format_name_list(state.awaited_dependencies)} to come up (depends_on)"
+        return ""

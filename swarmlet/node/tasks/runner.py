@@ -23,9 +23,10 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.host_names import replica_host_name
 from swarmlet.model.ids import NodeId, ServiceId, TaskId, stack_of
 from swarmlet.model.objects import Task
-from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.observed import ObservedState, Phase, TaskStatus
 from swarmlet.model.placeholders import build_task_variables, expand_placeholders
 from swarmlet.model.spec import Probe, TaskTemplate
+from swarmlet.model.state import ClusterState
 from swarmlet.node.coalesced_calls import SharedContainerLister, SharedImagePuller
 from swarmlet.node.devices import DeviceAllocator
 from swarmlet.node.engine_damage import EngineDamageMonitor
@@ -79,6 +80,10 @@ class TaskVolumes(Protocol):
 class TaskHooks(Struct, frozen=True):
     """The parts of running a task that depend on the cluster's state or on a feature."""
 
+    state: Callable[[], ClusterState]
+    """Returns the committed state, as far as this node has applied it."""
+    observed: Callable[[], ObservedState]
+    """Returns the reports of all nodes."""
     network: Callable[[ServiceId], ContainerNetwork]
     """Returns the network settings for a service's new containers."""
     wait_for_network: Callable[[Task], Awaitable[None]]
@@ -150,6 +155,7 @@ class TaskRunner:
         self._machine = TaskStateMachine(task_id, context.settings, absent)
         self._internal_error_count = 0
         self._restriction: events.Restriction | None = None
+        self._awaited_dependencies: tuple[str, ...] = ()
         self._last_port_event = events.HostPortBlocked(None)
         self._resumes_at: float | None = None
         """When a new machine replaces one that raised an exception."""
@@ -185,11 +191,18 @@ class TaskRunner:
         self._context = context
         self._machine.settings = context.settings
 
-    def assign(self, task: Task | None, restriction: events.Restriction | None) -> None:
-        """Set the task's desired state, or None if the task was deleted."""
+    def assign(
+        self, task: Task | None, restriction: events.Restriction | None, awaited_dependencies: tuple[str, ...] = ()
+    ) -> None:
+        """Set the task's desired state, or None if the task was deleted, and the services that must start first."""
         # The identity test skips the costly comparison when the record is the same object.
         has_task_changed = task is not self.task and task != self.task
-        if has_task_changed or restriction is not self._restriction:
+        if (
+            has_task_changed
+            or restriction is not self._restriction
+            or awaited_dependencies != self._awaited_dependencies
+        ):
+            self._awaited_dependencies = awaited_dependencies
             self.task = task
             self._restriction = restriction
             self._send_assignment()
@@ -207,7 +220,15 @@ class TaskRunner:
             is_start_owed = context.hooks.is_start_owed(task)
             is_on_trial = context.hooks.is_on_trial(task)
             self.handle_event(
-                events.TaskAssigned(task, is_proven, observation_s, self._restriction, is_start_owed, is_on_trial)
+                events.TaskAssigned(
+                    task,
+                    is_proven,
+                    observation_s,
+                    self._restriction,
+                    is_start_owed,
+                    is_on_trial,
+                    self._awaited_dependencies,
+                )
             )
 
     def set_blocked_by(self, by: TaskId | None) -> None:

@@ -128,6 +128,10 @@ class LocalTaskState:
         self.is_host_stopping = False
         self.blocked_by: TaskId | None = None
         """The task whose container must exit before this one may start."""
+        self.awaited_dependencies: tuple[str, ...] = ()
+        """The names of the services that must come up before the container starts."""
+        self.held_since: float | None = None
+        """Since when nothing but those services has kept the container from starting."""
 
         self.restarts = RestartTracker(settings, task_id)
         self.run = CurrentRun(settings)
@@ -158,6 +162,14 @@ class LocalTaskState:
             return True
         # The restriction allows restarting an existing container, but not creating one.
         return self.container is None
+
+    @property
+    def awaits_ordered_start(self) -> bool:
+        """Whether the task has yet to start, other than again after its own exit or a failed health check."""
+        if self.container_state is ContainerState.RUNNING or self.has_ended:
+            return False
+        has_lost_lease = self.last_end is not None and self.last_end.by is TerminationCause.LEASE
+        return self.run.number == 0 or self.is_start_owed or has_lost_lease
 
     @property
     def needs_recreation(self) -> bool:
@@ -248,6 +260,7 @@ class LocalTaskState:
         """Adopt the task's new record and desired state."""
         previously_desired = self.desired
         self.restriction = event.restriction
+        self.awaited_dependencies = event.awaited_dependencies
         if event.task is None:
             self.desired = DesiredLocalTask.GONE
         else:
@@ -277,6 +290,7 @@ class LocalTaskState:
         """Let a resumed task begin like a new one, with all attempts of its restart policy."""
         self.restarts = RestartTracker(self._settings, self.task_id)
         self.run.is_proven = False
+        self.held_since = None
         self.exit_code = None
 
     def _on_probe_finished(self, event: events.ProbeFinished, now: float) -> None:
