@@ -65,7 +65,8 @@ AREAS = {
     "migrations": "earlier_servers earlier_versions interrupted_migrations upgrade_reports",
     "main": "run setup_command",
     "network": "distance egress isolation names names_quorum ports reach vip",
-    "node": "boot containers damaged_node devices disks faults kept_containers pods power_cuts power_loss processes",
+    "node": "boot containers damaged_node devices disks faults kept_containers pods power_cuts power_loss processes "
+    "task_order",
     "outbound": "alerts git upstream_parity volume_backups",
     "workloads": "jobs limits main_job observation pods rollouts scaling scheduler wrong_port",
     # Features.
