@@ -19,6 +19,7 @@ PACKAGES = (
     *("mariadb-server-core", "nginx", "patroni", "php-cli", "php-mysql", "php-xml", "postgresql-17"),
     *("prometheus-alertmanager", "prometheus-node-exporter", "python3-celery", "python3-django", "python3-etcd"),
     *("python3-flask", "python3-psycopg2", "python3-redis", "rabbitmq-server", "redis-server"),
+    *("libnss-wrapper", "postgresql-17-cron"),
 )
 UNPACKED = ("mariadb-client", "prometheus", "wordpress")
 """Packages unpacked without their dependencies, which only browsers and Perl scripts need."""
@@ -52,28 +53,31 @@ ln -s /usr/bin/busybox /usr/local/bin/wget
 ln -s /usr/bin/prometheus-alertmanager /usr/local/bin/alertmanager
 ln -s /usr/bin/prometheus-node-exporter /usr/local/bin/node_exporter
 install -d /data
+install -d -o mysql /var/lib/mysql
 install -d -o nobody /prometheus /alertmanager
 install -d -o postgres -m 700 /var/lib/postgresql/data
 """
 PROGRAMS = "/usr/lib/postgresql/17/bin:/usr/lib/rabbitmq/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+MARIADB = """
+        ENV MARIADB_VERSION=11
+        VOLUME /var/lib/mysql
+        ENTRYPOINT ["start-mariadb"]
+        CMD ["mariadbd"]"""
+POSTGRES = """
+        ENV PGDATA=/var/lib/postgresql/data PG_MAJOR=17 PG_VERSION=17
+        VOLUME /var/lib/postgresql/data
+        STOPSIGNAL SIGINT
+        ENTRYPOINT ["start-postgres"]
+        CMD ["postgres"]"""
 
 IMAGES = {
     "docker.io/library/haproxy:3.0-alpine": """
         USER haproxy
         CMD ["haproxy", "-W", "-db", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]""",
-    "docker.io/library/mariadb:11": """
-        ENV MARIADB_VERSION=11
-        VOLUME /var/lib/mysql
-        ENTRYPOINT ["start-mariadb"]
-        CMD ["mariadbd"]""",
+    "docker.io/library/mariadb:11": MARIADB,
     "docker.io/library/nginx:alpine": """
         CMD ["nginx", "-g", "daemon off;"]""",
-    "docker.io/library/postgres:17": """
-        ENV PGDATA=/var/lib/postgresql/data PG_MAJOR=17 PG_VERSION=17
-        VOLUME /var/lib/postgresql/data
-        STOPSIGNAL SIGINT
-        ENTRYPOINT ["start-postgres"]
-        CMD ["postgres"]""",
+    "docker.io/library/postgres:17": POSTGRES,
     "docker.io/library/python:3": """
         CMD ["python3"]""",
     "docker.io/library/rabbitmq:4-alpine": """
@@ -114,6 +118,16 @@ IMAGES = {
         USER postgres
         ENV PGDATA=/var/lib/postgresql/data
         ENTRYPOINT ["start-patroni"]""",
+    # Images that are built on those of the databases.
+    "docker.io/postgis/postgis:17-3.5": f"""{POSTGRES}
+        COPY init-postgis.sql /docker-entrypoint-initdb.d/""",
+    "docker.io/cron/postgres:17": f"""{POSTGRES}
+        COPY init-cron.sh /docker-entrypoint-initdb.d/""",
+    "docker.io/tuned/postgres:17": f"""{POSTGRES}
+        ENTRYPOINT ["start-tuned-postgres"]
+        CMD ["postgres", "-c", "config_file=/tmp/tuned.conf"]""",
+    "docker.io/samples/mariadb:11": f"""{MARIADB}
+        COPY init-samples.sql /docker-entrypoint-initdb.d/""",
 }
 """Containerfile instructions by full image name."""
 ALL_IN_ONE = "localhost/all-in-one"
@@ -126,7 +140,7 @@ def store() -> Path:
     """Return the storage directory. Raises `CantBeHad`."""
     files = (entry.read_text() for entry in sorted(ENTRY_POINTS.iterdir()))
     recipe = "\n".join((INSTALL, PROGRAMS, *IMAGES, *IMAGES.values(), *files))
-    return distribution.prepared(RELEASE, "public-images", recipe, _make) / STORE
+    return distribution.prepared(RELEASE, "stand-in-images", recipe, _make) / STORE
 
 
 def _make(root: Path) -> None:

@@ -27,17 +27,23 @@ def publish(
     upstream: Upstream, name: str, script: str, files: Mapping[str, bytes] = {}, *, starts: bool = False
 ) -> None:
     """Publish `docker.io/NAME`: busybox, some files, and a shell script as `/bin/start`, which `starts` runs."""
-    layers = [_pack_busybox(), scanners.pack_layer(files), scanners.pack_layer({"bin/start": script.encode()})]
+    layers = [pack_busybox(), scanners.pack_layer(files), scanners.pack_layer({"bin/start": script.encode()})]
     with tempfile.TemporaryDirectory() as directory:
         entrypoint = ("/bin/sh", "/bin/start") if starts else ()
         layout = scanners.write_image(Path(directory), {ARCHITECTURE: layers}, can_run=False, entrypoint=entrypoint)
-        target = f"docker://{upstream.address}/{name}"
-        options = ("--dest-tls-verify=false", "--dest-compress-level=1")
-        run("skopeo", "copy", *options, f"oci:{layout}", target, timeout_s=PUSH_TIMEOUT_S)
+        push_layout(upstream, layout, name)
+
+
+def push_layout(upstream: Upstream, layout: Path, name: str) -> None:
+    """Publish an OCI layout as `docker.io/NAME`."""
+    target = f"docker://{upstream.address}/{name}"
+    options = ("--dest-tls-verify=false", "--dest-compress-level=1")
+    run("skopeo", "copy", *options, f"oci:{layout}", target, timeout_s=PUSH_TIMEOUT_S)
 
 
 @cache
-def _pack_busybox() -> bytes:
+def pack_busybox() -> bytes:
+    """Return a layer with busybox and all its programs."""
     files = {"bin/busybox": scanners.BUSYBOX.read_bytes(), "etc/passwd": b"root:x:0:0::/:/bin/sh\n", "tmp/.keep": b""}
     content = io.BytesIO(scanners.pack_layer(files))
     with tarfile.open(fileobj=content, mode="a") as layer:

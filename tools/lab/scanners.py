@@ -192,7 +192,12 @@ def pack_layer(files: Mapping[str, bytes]) -> bytes:
 
 
 def write_image(
-    directory: Path, layers: Mapping[str, Sequence[bytes]], *, can_run: bool = True, entrypoint: Sequence[str] = ()
+    directory: Path,
+    layers: Mapping[str, Sequence[bytes]],
+    *,
+    can_run: bool = True,
+    entrypoint: Sequence[str] = (),
+    user: str = "",
 ) -> Path:
     """Write an OCI layout from the layers of each architecture. With several, its image is an index."""
     (blobs := directory / "blobs/sha256").mkdir(parents=True)
@@ -210,6 +215,7 @@ def write_image(
         platform = {"os": "linux", "architecture": architecture}
         root = {"type": "layers", "diff_ids": [_digest(layer) for layer in (*base, *own)]}
         program = {"Entrypoint": entrypoint} if entrypoint else {"Cmd": ["/sleep", "3600"]}
+        program |= {"User": user} if user else {}
         config = store("config.v1+json", {**platform, "rootfs": root, "config": program})
         parts = [store("layer.v1.tar", layer) for layer in (*base, *own)]
         images.append(store_manifest("manifest.v1+json", config=config, layers=parts) | {"platform": platform})

@@ -1,0 +1,2 @@
+-- Sample data, which a user drops later.
+CREATE TABLE samples (id int);
