@@ -23,7 +23,9 @@ async def convert_volume(
     (ref,) = operation.volumes
     grant = await consensus.leader_calls.call(CONVERSION_RPC, GrantRequest(ref.name))
     _, conversion = get_conversion()
-    commands = conversion.build_commands(grant.conversion, grant.old.template, grant.new.template)
+    old_template = await containers.resolve_command(grant.old)
+    new_template = await containers.resolve_command(grant.new)
+    commands = conversion.build_commands(grant.conversion, old_template, new_template)
 
     async with volume_files.modify_copy(ref, operation.id) as directory:
         async with containers.open_container(_without_server(grant.new), directory) as new:

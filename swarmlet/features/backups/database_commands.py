@@ -13,19 +13,21 @@ from msgspec.structs import replace
 from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.backups.calls import Database
-from swarmlet.features.backups.dumps import Producer, Write
-from swarmlet.features.databases.interface import Command
+from swarmlet.features.backups.dumps import Producer, Write, build_load_command
+from swarmlet.features.databases.interface import NEEDS_RESTART, Command
+from swarmlet.features.databases.temporary import build_temporary_template
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
 from swarmlet.features.volumes.interfaces import ContainerLimits, HostPaths
+from swarmlet.model.backups import BackupMethod
 from swarmlet.model.ids import NodeId, ServiceId, TaskId, VolumeId, stack_of
 from swarmlet.model.objects import Task
-from swarmlet.model.service.container import NetworkMode
-from swarmlet.model.spec import Mount, MountKind, TaskTemplate
+from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.node.exec.frames import FrameType, SessionFailed, SessionFrame
 from swarmlet.node.exec.requests import ExecRequest
 from swarmlet.node.loop import NodeReconciler
+from swarmlet.node.runtime import preludes
 from swarmlet.node.runtime.interface import ContainerSpec
 from swarmlet.node.runtime.secret_files import SecretFiles, secrets_tmpfs_dir
 from swarmlet.node.tasks.private_values import TaskOutputFilter
@@ -37,8 +39,14 @@ ERROR_BYTES_MAX = 8192
 ERROR_LINES_MAX = 8
 ERROR_CHARS_MAX = 400
 QUEUED_FRAMES_MAX = 4
-INIT_SCRIPTS = "/docker-entrypoint-initdb.d"
-"""Database images run the scripts in this directory on an empty volume. A dump already contains their results."""
+
+
+class CommandFailed(SessionFailed):
+    """A command has exited with a status other than 0."""
+
+    def __init__(self, message: str, status: int) -> None:
+        super().__init__(message)
+        self.status = status
 
 
 class DatabaseCommands:
@@ -79,16 +87,41 @@ class DatabaseCommands:
             await asyncio.sleep(READY_POLL_S)
         raise SessionFailed(f"{service} has no ready task to dump: see 'swarmlet diagnose {service}'")
 
-    async def load_directory(self, database: Database, directory: Path, command: Command, produce: Producer) -> None:
-        """Start a temporary container on a directory, run a command in it with the given input, and stop it."""
+    async def load_directory(
+        self, database: Database, method: BackupMethod, directory: Path, produce: Producer
+    ) -> None:
+        """Load a dump into an empty directory, in a temporary container. `produce` may be called twice."""
+        command = build_load_command(method, database)
+        # A built-in dump has everything. A hook may rely on what the image creates.
+        is_hook = method is BackupMethod.HOOK
+        if database.template.user:
+            # The image's owner would prevent the start. The service's own volume may have got its owner in any way.
+            engine = await self._sessions.require_engine()
+            await engine.chown_to_user(directory, database.template)
+
+        async with self.open_container(database, directory, keeps_image_scripts=is_hook) as container:
+            try:
+                await container.run("load", command, produce)
+            except CommandFailed as error:
+                if is_hook or error.status != NEEDS_RESTART:
+                    raise
+            else:
+                return
         async with self.open_container(database, directory) as container:
             await container.run("load", command, produce)
 
+    async def resolve_command(self, database: Database) -> TaskTemplate:
+        """Return a service's template with the entry point and the command that its containers run."""
+        engine = await self._sessions.require_engine()
+        return preludes.resolve_command(database.template, await engine.describe_image(database.template))
+
     @asynccontextmanager
-    async def open_container(self, database: Database, directory: Path) -> AsyncIterator["TemporaryContainer"]:
+    async def open_container(
+        self, database: Database, directory: Path, *, keeps_image_scripts: bool = False
+    ) -> AsyncIterator["TemporaryContainer"]:
         """Run a service's container on a directory, without a network, for the duration of a block."""
         engine = await self._sessions.require_engine()
-        template = _build_isolated_template(database)
+        template = build_temporary_template(database.template, database.target, keeps_image_scripts=keeps_image_scripts)
         temporary_task_id = TaskId(secrets.token_hex(8))
         # Collect the secret values to redact from errors, and the indexes of the service's bundles, which are the files
         # and directories that were uploaded with its stack.
@@ -155,24 +188,6 @@ class TemporaryContainer(NamedTuple):
         await _CommandChannel(_discard, self.redact).run(name, partial(self.execute, request), produce)
 
 
-def _build_isolated_template(database: Database) -> TaskTemplate:
-    """Return the service's template for a temporary container that has no network and cannot write to real data."""
-    template = database.template
-    target = database.target
-    mounts = [Mount(kind=MountKind.VOLUME, target=target)]
-    # Besides the volume being restored, keep only the tmpfs mounts and the read-only bind mounts. The database's init
-    # scripts are left out, both here and among the files, because the dump already contains their results.
-    for mount in template.mounts:
-        is_read_only_bind = mount.kind is MountKind.BIND and mount.read_only
-        if mount.kind is MountKind.TMPFS or (is_read_only_bind and not mount.target.startswith(INIT_SCRIPTS)):
-            mounts.append(mount)
-
-    files = tuple(file for file in template.files if not file.target.startswith(INIT_SCRIPTS))
-    settings = {"network": NetworkMode.NONE, "devices": (), "dns": (), "dns_search": (), "dns_options": ()}
-    options = template.options.model_copy(update=settings)
-    return template.model_copy(update={"mounts": tuple(mounts), "files": files, "options": options})
-
-
 async def _discard(_chunk: bytes) -> None:
     pass
 
@@ -205,7 +220,7 @@ class _CommandChannel:
                 lines = lines[1:]  # the first line is truncated, and a partial secret would escape redaction
             redacted = " ".join(map(self._redact, lines[-ERROR_LINES_MAX:]))
             errors = escape_unprintable(" ".join(redacted.split()))[-ERROR_CHARS_MAX:]
-            raise SessionFailed(f"the {name} command exited with status {status}: {errors or 'no message'}")
+            raise CommandFailed(f"the {name} command exited with status {status}: {errors or 'no message'}", status)
 
     async def accept(self) -> None:
         pass

@@ -13,6 +13,7 @@ from swarmlet.features.backups.calls import Database
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.databases.interface import Command
 from swarmlet.features.databases.table import DUMPS
+from swarmlet.features.databases.temporary import explain_missing_file
 from swarmlet.model.backups import BackupMethod, BackupRun
 from swarmlet.model.ids import ServiceId, VolumeId
 
@@ -27,8 +28,10 @@ class Containers(Protocol):
     async def read_from_task(self, service: ServiceId, volume: VolumeId, command: Command, write: Write) -> None:
         """Run a command in this node's ready task of a service that mounts a volume, and pass on its output."""
 
-    async def load_directory(self, database: Database, directory: Path, command: Command, produce: Producer) -> None:
-        """Start a temporary container on a directory, run a command in it with the given input, and stop it."""
+    async def load_directory(
+        self, database: Database, method: BackupMethod, directory: Path, produce: Producer
+    ) -> None:
+        """Load a dump into an empty directory, in a temporary container. `produce` may be called twice."""
 
 
 # This prefix runs the script in `$1`, and on success the command that is appended to the prefix. It enables pipefail
@@ -53,11 +56,13 @@ def build_load_command(method: BackupMethod, database: Database) -> Command:
 async def dump(
     execute: Callable[[Command, Write], Awaitable[None]], run: BackupRun, database: Database, write: Write
 ) -> None:
-    """Run a database dump and pass its output to `write`. Raises `BackupFailed` if the output is incomplete.
+    """Run a database dump and pass its output to `write`. Raises `BackupFailed` if it is incomplete or unusable.
 
     Podman can drop the end of a command's output. The command therefore prints a random marker after the dump, which
     must arrive and is not written.
     """
+    if run.method is not BackupMethod.HOOK and (obstacle := explain_missing_file(database.template)):
+        raise BackupFailed(f"a dump could not be restored. {obstacle}")
     script = database.policy.dump if run.method is BackupMethod.HOOK else DUMPS[run.method].dump_script
     marker = secrets.token_hex(16)
     tail = b""

@@ -344,16 +344,15 @@ class BackupWorker:
         self, restic: Restic, snapshot: str, backup: Backup, database: Database, ref: VolumeRef, operation: str
     ) -> None:
         """Restore a dump by loading it into a temporary database container, verifying its checksum on the way."""
-        command = dumps.build_load_command(backup.method, database)
-        stream = _StreamManifest()
 
         async def produce(write: dumps.Write) -> None:
+            stream = _StreamManifest()
             await restic.read_stream(snapshot, DUMP_FILE, stream.tap(write))
             _verify_manifest(stream.manifest, backup)
 
         async with self._volume_files.fill_directory(ref.id, operation) as directory:
             await self._require_space(ref, LOADED_SIZE_FACTOR * backup.size_bytes)
-            await self._containers.load_directory(database, directory, command, produce)
+            await self._containers.load_directory(database, backup.method, directory, produce)
 
     async def _restore_files(
         self, restic: Restic, snapshot: str, backup: Backup, ref: VolumeRef, operation: str

@@ -14,4 +14,4 @@ def _load() -> "AgentParts":
     return AgentParts()
 
 
-DATABASES = Feature(_load, public=("directories", "interface", "locks", "scripts", "sql", "table"))
+DATABASES = Feature(_load, public=("directories", "interface", "locks", "scripts", "sql", "table", "temporary"))

@@ -15,6 +15,8 @@ from swarmlet.model.spec import TaskTemplate
 
 NOT_YET = 3
 """The exit status of a server that is still starting. Any other means that it has started, or that nothing is known."""
+NEEDS_RESTART = 75
+"""The exit status of a load that has changed the server's settings. It begins again once, in a new container."""
 
 
 class Absent(NamedTuple):
@@ -50,7 +52,7 @@ class Dump(NamedTuple):
     dump_script: str
     """Prints the dump. If `SWARMLET_IS_AUTOMATIC` is not empty, it fails unless that covers the whole volume."""
     load_script: str
-    """Loads its input into a server that is initializing an empty volume."""
+    """Loads its input into a server that is initializing an empty volume. It may exit with `NEEDS_RESTART`."""
 
 
 class Profiling(NamedTuple):
@@ -91,7 +93,7 @@ class Conversion(NamedTuple):
     directory_variable: str
     """The variable in which an image tells its data directory."""
     build_commands: Callable[[DatabaseConversion, TaskTemplate, TaskTemplate], ConversionCommands]
-    """Takes the decrypted templates of the old and the new release."""
+    """Takes the decrypted templates of the old and the new release, with their images' entry points and commands."""
 
 
 class DataDirectory(NamedTuple):

@@ -186,6 +186,28 @@ def test_settings_of_the_command_apply_to_both_servers(volume: Volume) -> None:
         volume.convert("18", command=("postgres", "-c", "wal_keep_segments=8"))
 
 
+@pytest.mark.parametrize("server", ["postgres", '"$(pg_config --bindir)/postgres"'], ids=["by-name", "by-path"])
+def test_configuration_that_the_entry_point_generates_applies(volume: Volume, server: str) -> None:
+    volume.create("11", "CREATE TABLE orders AS SELECT 1 AS id")
+    generated = volume.path / "generated.conf"
+    script = f"""
+        echo "listen_addresses = ''" >{generated}
+        echo "unix_socket_directories = '{volume.path}'" >>{generated}
+        exec {server} -c config_file={generated} -c "cluster_name=it's $PWD"
+    """
+
+    volume.convert("18", command=("sh", "-ec", script))
+
+    assert volume.query("TABLE orders") == "1"
+
+
+def test_settings_that_the_entry_point_adds_apply(volume: Volume) -> None:
+    volume.create("11", "SELECT 1")
+
+    with pytest.raises(ScriptFailed, match=r'(?s)18 does not start.*unrecognized .* "wal_keep_segments"'):
+        volume.convert("18", command=("sh", "-c", 'count=8; exec postgres -c "wal_keep_segments=$count"'))
+
+
 @pytest.mark.parametrize(
     ("sql", "cause"),
     [

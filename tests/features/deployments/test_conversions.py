@@ -155,6 +155,12 @@ def describe(cluster: ConvertingReleases, spec: ServiceSpec) -> Server:
     return server
 
 
+def with_password_on_a_volume(spec: ServiceSpec) -> ServiceSpec:
+    keys = Mount(kind=MountKind.VOLUME, source="web_keys", target="/keys", read_only=True)
+    fields = {"mounts": (*spec.template.mounts, keys), "environment": {"POSTGRES_PASSWORD_FILE": "/keys/password"}}
+    return spec.model_copy(update={"template": spec.template.model_copy(update=fields)})
+
+
 def judge(cluster: ConvertingReleases, old: ServiceSpec | None, new: ServiceSpec, on_disk: str) -> ConversionPlan:
     plan = ConversionPlan()
     volume = cluster.state.volumes[NAME].value
@@ -192,6 +198,9 @@ def test_files_decide_and_not_the_images(cluster: ConvertingReleases, on_disk: s
         (OLD, postgres("9.6", DATA), "15", "not converted to an older version"),
         (None, NEW, "15", "with version 15 first"),
         (OLD, NEW, "14", "with version 14 first"),
+        (OLD, postgres("18", PARENT, user="1000:1000"), "15", "Change 'user' in a separate deploy"),
+        (OLD, with_password_on_a_volume(NEW), "15", "needs /keys/password.*Provide it as a secret"),
+        (with_password_on_a_volume(OLD), NEW, "15", "Deploy that change with version 15 first"),
     ],
 )
 def test_impossible_conversion_is_refused_with_its_remedy(

@@ -38,7 +38,7 @@ from swarmlet.model.databases import DatabaseKind
 _EXAMINE = r"""
 list_other_programs "mysqld mariadbd"
 MYSQL_PWD=$(setting MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD) "$(command -v mariadb || echo mysql)" \
-  --user=root --batch --skip-column-names -e "
+  --host=localhost --user=root --batch --skip-column-names -e "
   SELECT CONCAT('volatile the ', engine, ' table ', table_schema, '.', table_name) FROM information_schema.tables
     WHERE table_schema NOT IN ('mysql', 'sys', 'performance_schema', 'information_schema')
     AND engine NOT IN ('InnoDB', 'Aria');
@@ -47,18 +47,20 @@ MYSQL_PWD=$(setting MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD) "$(command -v mar
     WHERE status = 'ENABLED' AND @@event_scheduler = 'ON'" || unexamined "MySQL has refused the login"
 """
 
-# Dumps and loads run with this client.
+# Dumps and loads run with this client. Without `--host`, it would prefer `MYSQL_HOST`, which a service may share with
+# its clients. That host is unreachable during a load, and may be another server.
 _CLIENT = r"""
 MYSQL_PWD=$(setting MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD)
 export MYSQL_PWD
 client=$(command -v mariadb || echo mysql)
-sql() { "$client" --user=root --batch --skip-column-names "$@"; }
+sql() { "$client" --host=localhost --user=root --batch --skip-column-names "$@"; }
 """
 # Check that the dump would lose no files, no rows outside InnoDB and no FLOAT digits, and then dump all databases.
 # `is_covered PATH` accepts the server's own files, and each database's directory, which has a file `db.opt`.
 # `set --` puts an option into "$@" only if this dump program knows it.
 _DUMP = r"""
-directory=$(sql -e 'SELECT @@datadir')
+directory=$(sql -e 'SELECT @@datadir') ||
+  fail "A dump logs in as root, on the default socket. Set MYSQL_ROOT_PASSWORD, or use the method 'files'."
 require_on_volume "${directory%/}"
 is_covered() {
   case ${1##*/} in
@@ -78,7 +80,8 @@ if [ -n "$SWARMLET_IS_AUTOMATIC" ]; then
 fi
 dump=$(command -v mariadb-dump || echo mysqldump)
 case $("$dump" --help) in *set-gtid-purged*) set -- --set-gtid-purged=OFF ;; *) set -- ;; esac
-"$dump" --user=root --all-databases --single-transaction --routines --events --hex-blob --max-allowed-packet=1G "$@"
+"$dump" --host=localhost --user=root --all-databases --single-transaction --routines --events --hex-blob \
+  --max-allowed-packet=1G "$@"
 """
 # MariaDB's image stores a random password for its health check on the new volume. The dump restores the old password,
 # so the script sets the new password again after loading. `check` is the file that holds it. The server is ready once

@@ -15,6 +15,7 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.errors import SwarmletError
 from swarmlet.features.databases.directories import find_declared_directory
 from swarmlet.features.databases.table import get_conversion
+from swarmlet.features.databases.temporary import explain_missing_file
 from swarmlet.features.deployments.plan.core import ConversionPlan
 from swarmlet.features.images.environment import read_image_environment
 from swarmlet.features.images.services import ImageServices
@@ -35,6 +36,8 @@ from swarmlet.workloads.controllers.services.upgraded_data import find_applied_s
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
 VERSION_PATTERN = r"[0-9]{1,3}(\.[0-9])?"
+ROOT_USERS = ("", "0", "root")
+"""The official images begin as root, and give the files to their own user."""
 _KIND, _CONVERSION = get_conversion()
 
 
@@ -47,6 +50,10 @@ class Server(NamedTuple):
     """The volume with its data directory. None if that is on none, or on one that has no data yet."""
     may_be_client: bool
     """Whether its command suggests a tool beside the server, such as one that takes backups."""
+    user: str
+    """The user that the service names, without a group."""
+    missing_file: str
+    """Why it would not start in the temporary containers of a conversion, with the remedy. Empty if it would."""
 
 
 async def plan_conversions(
@@ -91,7 +98,14 @@ def describe_server(
             target = claim_target
             volume = None if claim.mount.read_only else _find_data(state, claim.name)
     layout = DatabaseLayout(version=version, target=target, directory=normpath(directory))
-    return Server(service, layout, volume, may_be_client=not may_start_server(template))
+    return Server(
+        service,
+        layout,
+        volume,
+        may_be_client=not may_start_server(template),
+        user=template.user.partition(":")[0],
+        missing_file=explain_missing_file(template, target),
+    )
 
 
 def judge_versions(old: Server | None, new: Server, volume: Volume, files_version: str, plan: ConversionPlan) -> None:
@@ -112,6 +126,14 @@ def judge_versions(old: Server | None, new: Server, volume: Volume, files_versio
     if new.volume != volume:
         cause = f"The new version looks for it in {new.layout.directory}, which is not on that volume."
         raise _refuse(service, f"{mismatch} {cause} {_suggest_location(old, new)}")
+    if new.user not in (old.user, *ROOT_USERS):
+        cause = f"The user {new.user} may be unable to read it, so it cannot be converted."
+        raise _refuse(service, f"{mismatch} {cause} Change 'user' in a separate deploy.")
+    if old.missing_file:
+        remedy = f"Deploy that change with version {files_version} first."
+        raise _refuse(service, f"{mismatch} It cannot be converted. {old.missing_file} {remedy}")
+    if new.missing_file:
+        raise _refuse(service, f"{mismatch} It cannot be converted. {new.missing_file}")
 
     plan.by_volume[volume.name] = DatabaseConversion(service=service.spec.name, old=old.layout, new=new.layout)
     text = (

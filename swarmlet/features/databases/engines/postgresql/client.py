@@ -2,11 +2,21 @@
 
 from swarmlet.features.databases.shell import LOGIN_FUNCTIONS
 
-# Sets the login and the port (line 4 of postmaster.pid), and defines `sql`, which runs psql with them.
+# Sets the login, and defines `sql`, which runs psql with it. `find_server` sets the port and the socket's directory
+# from lines 4 and 5 of postmaster.pid. Variables that a service shares with its clients can name any host, which may be
+# unreachable or another server, so only a local one counts.
 CLIENT = r"""
 PGUSER=$(setting POSTGRES_USER POSTGRESQL_USERNAME) PGPASSWORD=$(setting POSTGRES_PASSWORD POSTGRESQL_PASSWORD)
-port=$(sed -n 4p "${PGDATA:-}/postmaster.pid" 2>/dev/null || true)
-export PGUSER="${PGUSER:-postgres}" PGPASSWORD PGPORT="${port:-${PGPORT:-5432}}"
+export PGUSER="${PGUSER:-postgres}" PGPASSWORD
+unset PGHOSTADDR PGSERVICE
+case ${PGHOST:-} in /* | localhost | 127.0.0.1 | ::1) ;; *) unset PGHOST ;; esac
+find_server() {
+  port=$(sed -n 4p "${PGDATA:-}/postmaster.pid" 2>/dev/null || true)
+  sockets=$(sed -n 5p "${PGDATA:-}/postmaster.pid" 2>/dev/null || true)
+  export PGPORT="${port:-${PGPORT:-5432}}"
+  case ${PGHOST:-/}:$sockets in /*:/*) export PGHOST="$sockets" ;; esac
+}
+find_server
 sql() { psql -X -q -t -A -w -v ON_ERROR_STOP=1 -d postgres "$@"; }
 """
 

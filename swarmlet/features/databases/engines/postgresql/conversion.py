@@ -9,27 +9,27 @@ A container of the old image and one of the new image mount the copy, and reach 
 
 The dump is the new version's, as the manual advises ("Upgrading a PostgreSQL Cluster"). The old one would write grants
 that version 16 refuses, and would leave out the privileges on the schema `public` that version 15 no longer gives.
+
+Both containers are idle, so the scripts run the service's entry point themselves, with a stand-in for the server. That
+generates the configuration, and reveals the server's real settings, without a start that could run jobs on the data.
 """
 
+import shlex
+
+from swarmlet.features.databases.engines.postgresql.account import ACCOUNT_FUNCTIONS
 from swarmlet.features.databases.engines.postgresql.sort_order import FINGERPRINT_FUNCTIONS, ORDER_FILE, list_settings
 from swarmlet.features.databases.interface import Command, ConversionCommands
 from swarmlet.model.databases import DatabaseConversion, list_command_arguments
 from swarmlet.model.spec import TaskTemplate
 
 # Every script has the settings of the service's command as its arguments, and sets `version`, `work` and `log`.
-# - `as_server COMMAND...` drops root, as the images' entry points do. `give_to_server` does the matching chown.
+# - `run_entry_point DIRECTORY SETTING...` sets `settings` to those with which the entry point starts the server, or
+#   else to the given ones. An entry point that bypasses the stand-in starts a real server, which is stopped at once.
+#   Its failure is ignored here, because the service's own start at the end decides.
 # - `start_server DIRECTORY OPTION...` returns once the server accepts connections, and fails with the end of its log.
 # - `start_private DIRECTORY SOCKETS OPTION...` starts one that only these scripts reach, and that runs no jobs.
 _FUNCTIONS = r"""
 fail() { echo "$*" >&2; exit 1; }
-is_root() { [ "$(id -u)" = 0 ]; }
-as_server() {
-  if ! is_root; then "$@"
-  elif switch=$(command -v gosu || command -v su-exec); then "$switch" postgres "$@"
-  else setpriv --reuid=postgres --regid=postgres --init-groups "$@"
-  fi
-}
-give_to_server() { ! is_root || chown "$@"; }
 is_ready() { sed -n 8p "$1/postmaster.pid" 2>/dev/null | grep -q ready; }
 fail_to_start() { fail "PostgreSQL $version does not start: $(grep -v 'shut down' "$log" | tail -n 3)"; }
 require_version() {
@@ -57,12 +57,55 @@ start_private() {
     -c fsync=off -c log_statement=none -c log_min_duration_statement=-1
 }
 stop_server() { as_server pg_ctl stop --silent --mode=fast --timeout=3600 --pgdata="$1"; }
+run_entry_point() {
+  directory=$1 stand_in=$(mktemp -d "$work/stand-in.XXXXXX")
+  shift
+  settings=$(quote "$@")
+  [ -n "$START_COMMAND" ] || return 0
+  chmod 777 "$stand_in"
+  printf '#!/bin/sh\nserver=%s\n%s' "$(quote "$(command -v postgres)")" "$STAND_IN" >"$stand_in/postgres"
+  chmod 755 "$stand_in/postgres"
+  (
+    exec >/dev/null 2>&1 </dev/null
+    cd "$start_directory"
+    export PGDATA="$directory" PATH="$stand_in:$PATH"
+    eval "exec $START_COMMAND"
+  ) &
+  tries=0
+  while [ ! -e "$stand_in/settings" ] && [ -d "/proc/$!" ] && [ $tries -lt 600 ]; do
+    [ "$(head -n 1 "$directory/postmaster.pid" 2>/dev/null)" != $! ] || break
+    tries=$((tries + 1))
+    sleep 0.1
+  done
+  [ ! -e "$directory/postmaster.pid" ] || stop_server "$directory" 2>/dev/null || true
+  kill $! 2>/dev/null || true
+  [ ! -e "$stand_in/settings" ] || settings=$(cat "$stand_in/settings")
+}
 umask 022
+start_directory=$PWD
 cd /
+name_user
+"""
+_QUOTE = r"""
+quote() { for word; do printf "'%s' " "$(printf %s "$word" | sed "s/'/'\\\\''/g")"; done; }
+"""
+# It records the options that `list_settings` would select. Entry points also use the program for other purposes.
+_STAND_IN = r"""
+case ${1:-} in -V | --version | --help | -C | --single) exec "$server" "$@" ;; esac
+previous=
+for argument; do
+  case $previous:$argument in
+    -c:*=*) quote -c "$argument" ;;
+    *) case $argument in --*=* | -c*=*) quote "$argument" ;; esac ;;
+  esac
+  previous=$argument
+done >"$0.settings"
+mv "$0.settings" "${0%/*}/settings"
 """
 
 # The image's variables need not name the superuser any more, so the server is asked, in single-user mode. The last line
-# lets the new image's user, which may have another id, pass through the top of the volume.
+# lets the new image's user, which may have another id, pass through the top of the volume. A numeric user need not
+# own that directory, and then has the same id in both images.
 START_OLD = r"""
 version=$OLD_VERSION work=$OLD_TARGET/$WORK log=$OLD_TARGET/$WORK/old.log
 require_version
@@ -75,11 +118,13 @@ done
 rm -f "$OLD_DIRECTORY/postmaster.pid"
 mkdir -m 777 "$work" "$work/old-sockets" "$work/new-sockets"
 echo 'local all all trust' >"$work/hba.conf"
+run_entry_point "$OLD_DIRECTORY" "$@"
+eval "set -- $settings"
 echo "COPY (SELECT rolname FROM pg_catalog.pg_authid WHERE oid = 10) TO '$work/superuser'" |
   as_server postgres --single "$@" -D "$OLD_DIRECTORY" -c exit_on_error=on -c log_line_prefix= \
     -c shared_buffers=128MB -c huge_pages=off template1 >/dev/null 2>"$log" || fail_to_start
 start_private "$OLD_DIRECTORY" "$work/old-sockets" "$@"
-chmod a+x "$OLD_TARGET"
+chmod a+x "$OLD_TARGET" 2>/dev/null || true
 """
 
 _OMITTED_SQL = """
@@ -173,6 +218,8 @@ for entry in "$old"/* "$old"/.[!.]*; do
   esac
 done
 give_to_server -hR postgres: "$work/new"
+run_entry_point "$work/new" "$@"
+eval "set -- $settings"
 start_private "$work/new" "$work/new-sockets" "$@" -c timescaledb.restoring=on
 
 query_all old "$EXTENSIONS_SQL" >"$work/extensions"
@@ -222,6 +269,8 @@ done
 (set +e; print_fingerprint) >"$NEW_DIRECTORY/$ORDER_FILE"
 give_to_server postgres: "$NEW_DIRECTORY" "$NEW_DIRECTORY/$ORDER_FILE"
 chmod 700 "$NEW_DIRECTORY"
+run_entry_point "$NEW_DIRECTORY" "$@"
+eval "set -- $settings"
 start_server "$NEW_DIRECTORY" "$@" -c unix_socket_directories="$work/new-sockets"
 stop_server "$NEW_DIRECTORY"
 rm -r "$work"
@@ -262,7 +311,10 @@ def build_command(script: str, conversion: DatabaseConversion, template: TaskTem
         "NEW_VERSION": conversion.new.version,
         "NEW_TARGET": conversion.new.target,
         "NEW_DIRECTORY": conversion.new.directory,
+        "START_COMMAND": shlex.join([*(template.entrypoint or ()), *(template.command or ())]),
+        "STAND_IN": _QUOTE + _STAND_IN,
         **_QUERIES,
     }
     settings = list_settings(list_command_arguments(template))
-    return Command(("sh", "-ec", _FUNCTIONS + script, "conversion", *settings), environment)
+    functions = ACCOUNT_FUNCTIONS + _QUOTE + _FUNCTIONS
+    return Command(("sh", "-ec", functions + script, "conversion", *settings), environment)

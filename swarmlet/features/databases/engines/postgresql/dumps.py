@@ -2,6 +2,7 @@
 
 from swarmlet.features.databases.engines.postgresql.client import CLIENT
 from swarmlet.features.databases.engines.postgresql.sort_order import ORDER_FILE
+from swarmlet.features.databases.interface import NEEDS_RESTART
 from swarmlet.features.databases.shell import DUMP_FUNCTIONS
 
 CONFIGURATION_FILES = "postgresql.conf postgresql.auto.conf pg_hba.conf pg_ident.conf"
@@ -48,15 +49,34 @@ pg_dumpall -w --clean --if-exists --quote-all-identifiers
 """  # nosec # B608: only constants are inserted. With the ID, bandit warns about each other part of the string.
 # 1. Wait for TCP, since the image's temporary server listens only on a socket while it initializes the volume.
 # 2. Extract the configuration files from the dump's first lines, each to NAME.restored.
-# 3. Load the SQL. The dump drops and recreates every role, which fails for the role that loads it, so sed removes those
+# 3. Some extensions can be created only under their settings, which need a restart. Apply these, but not the other
+#    settings, which could wait for a standby or an archive. Without workers, no extension runs jobs on partial data.
+# 4. Load the SQL. The dump drops and recreates every role, which fails for the role that loads it, so sed removes those
 #    two statements before the first `\connect`. `role` is the role's name, escaped for sed.
-# 4. Write each NAME.restored, if there are any, over the file NAME.
+# 5. Write each NAME.restored, if there are any, over the file NAME.
 _LOAD = r"""
-wait_until pg_isready -h 127.0.0.1
+is_ready() { find_server && pg_isready -h 127.0.0.1 && find_server; }
+wait_until is_ready
 directory=$(sql -c 'SHOW data_directory' </dev/null)
+automatic=$directory/postgresql.auto.conf
+[ -e "$automatic.restored" ] && is_restarted=true || is_restarted=false
 while read -r _ marker name content && [ "$marker" = swarmlet-file ]; do
   printf %s "$content" | base64 -d >"$directory/${name##*/}.restored"
 done
+if ! $is_restarted; then
+  needs_restart=false
+  for file in "$directory/postgresql.conf" "$automatic"; do
+    names='shared_preload_libraries|max_locks_per_transaction|[a-z0-9_]+\.[a-z0-9_.]+'
+    lines=$(grep -isE "^[[:space:]]*($names)[[:space:]=]" "$file.restored") || continue
+    printf '\n%s\n' "$lines" >>"$file"
+    needs_restart=true
+  done
+  if $needs_restart; then
+    echo 'max_worker_processes = 0' >>"$automatic"
+    touch "$automatic.restored"
+    exit $restart_status
+  fi
+fi
 role=$(printf %s "$PGUSER" | sed 's/[].[*^$/\\]/\\&/g')
 LC_ALL=C sed -e '1,/^\\connect /{' -e "/^DROP ROLE IF EXISTS \"$role\";\$/d" -e "/^CREATE ROLE \"$role\";\$/d" -e '}' |
   sql >/dev/null
@@ -65,4 +85,4 @@ for file in "$directory"/*.restored; do
 done
 """
 DUMP = DUMP_FUNCTIONS + CLIENT + _DUMP
-LOAD = DUMP_FUNCTIONS + CLIENT + _LOAD
+LOAD = DUMP_FUNCTIONS + CLIENT + f"restart_status={NEEDS_RESTART}" + _LOAD

@@ -20,6 +20,8 @@ import shlex
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
+from swarmlet.features.databases.engines.postgresql.account import ACCOUNT_FUNCTIONS
+
 ORDER_FILE = "swarmlet-sort-order"
 """Not a hidden file, since `initdb` would refuse a directory that someone has emptied with `rm -r *`."""
 _ENTRY_POINT = re.compile(r"entry.?point|^start|wrapper")
@@ -144,12 +146,6 @@ refuse() {
   say "PostgreSQL was not started, because its indexes may not match this image's order of text. $*"
   exit 1
 }
-as_server() {
-  if [ "$(id -u)" != 0 ]; then "$@"
-  elif switch=$(command -v gosu || command -v su-exec); then "$switch" postgres "$@"
-  else setpriv --reuid=postgres --regid=postgres --init-groups "$@"
-  fi
-}
 run_alone() {
   start_alone -j -D "$directory" -c exit_on_error=off -c log_destination=stderr -c log_line_prefix= \
     -c log_min_messages=warning -c log_error_verbosity=terse -c log_min_error_statement=panic -c log_statement=none \
@@ -173,16 +169,11 @@ prepare() {
   pid=$(head -n 1 "$directory/postmaster.pid" 2>/dev/null)
   grep -qsx postgres "/proc/${pid#-}/comm" || rm -f "$directory/postmaster.pid"
   chmod 700 "$directory" 2>/dev/null
-  if [ "$(id -u)" = 0 ]; then
+  if is_root; then
     find "$directory/" ! -user postgres -exec chown -h postgres {} +
     [ ! -L "$directory/pg_wal" ] || find "$directory/pg_wal/" ! -user postgres -exec chown -h postgres {} +
-  elif ! id -un >/dev/null 2>&1; then
-    for library in /usr/lib/libnss_wrapper.so /usr/lib/*/libnss_wrapper.so; do
-      [ -s "$library" ] || continue
-      export LD_PRELOAD="$library" NSS_WRAPPER_PASSWD=/dev/shm/swarmlet-passwd NSS_WRAPPER_GROUP=/etc/group
-      echo "postgres:x:$(id -u):$(id -g)::/:/bin/false" >"$NSS_WRAPPER_PASSWD"
-    done
   fi
+  name_user
 }
 mark_unfinished() {
   [ -z "$recorded" ] || record "$(printf '%s\nunfinished' "$recorded")" || refuse "$file cannot be written."
@@ -275,7 +266,7 @@ def build_guard(words: Sequence[str], directory: str, variables: Mapping[str, st
     lines = [f"{name}={shlex.quote(value)}" for name, value in values.items()]
     settings = shlex.join(list_settings(arguments))
     lines.append(f'start_alone() {{ as_server postgres --single {settings} "$@"; }}')
-    return "\n".join(lines) + FINGERPRINT_FUNCTIONS + _GUARD
+    return "\n".join(lines) + ACCOUNT_FUNCTIONS + FINGERPRINT_FUNCTIONS + _GUARD
 
 
 def list_settings(words: Sequence[str]) -> list[str]:

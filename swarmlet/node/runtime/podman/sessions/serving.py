@@ -13,7 +13,7 @@ from swarmlet.node.exec.authorized import AuthorizedSessionRequest
 from swarmlet.node.exec.frames import SessionFailed
 from swarmlet.node.exec.requests import DEBUG_PULL_TIMEOUT_S, ExecRequest
 from swarmlet.node.runtime.image_source import ImageProvider
-from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, Runtime
+from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, ImageDescription, Runtime
 from swarmlet.node.runtime.podman.docker_dns import container_network_namespace
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.execs import ExecRunner
@@ -83,6 +83,16 @@ class PodmanSessions:
         await self._ensure_image(spec.template)
         async with run_temporary_container(self._engine, self.cleaner, self._directories, spec) as container:
             yield container
+
+    async def describe_image(self, template: TaskTemplate) -> ImageDescription:
+        """Return the description of a template's image, pulling that if necessary."""
+        await self._ensure_image(template)
+        return await self._runtime.describe_image(template.image)
+
+    async def chown_to_user(self, directory: Path, template: TaskTemplate) -> None:
+        """Give a directory to the user of a template's containers, pulling its image if necessary."""
+        await self._ensure_image(template)
+        await self._runtime.chown_to_user(str(directory), template)
 
     async def _ensure_image(self, template: TaskTemplate) -> None:
         async with asyncio.timeout(DEBUG_PULL_TIMEOUT_S):
