@@ -72,13 +72,14 @@ AREAS = {
     "access": "access audit oidc_providers",
     "adoption": "adoption adoption_cluster",
     "alerts": "alerts",
-    "backups": "backup_matrix backup_protection disasters earlier_backups image_backups recovery saved_deployments "
+    "backups": "awkward_applications awkward_databases "
+    "backup_matrix backup_protection disasters earlier_backups image_backups recovery saved_deployments "
     "sealed_backups "
     "stack_backups volume_backups volume_recovery",
     "clones": "clones copy_limits rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_forms dashboard_proxy dashboard_races "
     "dashboard_restores dashboard_stacks dashboard_templates dashboard_updates",
-    "databases": "backup_matrix backup_protection conversions rehearsed_upgrades sort_order",
+    "databases": "awkward_databases backup_matrix backup_protection conversions rehearsed_upgrades sort_order",
     "deployments": "automatic_restore "
     "clones conversions dashboard_deployments deploy_snapshots deployments everyday_deploys "
     "interrupted_restores password_changes rehearsal risks undo",

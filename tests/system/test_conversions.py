@@ -17,10 +17,13 @@ from lab.ledger import DATA, Ledger
 from lab.volumes import boot, read_marker, volume_cluster, volumes_directory
 from lab.workspace import run
 from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, host_of, only_on, output
+from tests.system.life_cycle import SECRET, Application
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 RISK = "converts-data:shop_data"
 PARENT = "/var/lib/postgresql"
+WRITABLE = ["/tmp", "/run/postgresql:mode=1777"]
+NEEDS_PRELOADED_LIBRARY = "ALTER TABLE notes ADD CHECK (current_setting('pg_stat_statements.max') <> '')"
 # The load builds the index again, and so stays in its function for as long as the file exists in the container.
 CREATE_GATE = """
     CREATE OR REPLACE FUNCTION gate(number int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
@@ -185,6 +188,32 @@ def test_moved_tag_of_a_replicated_database_with_a_secret_and_a_client(stack: St
     assert (ledger.query("SHOW server_version_num")[:2], ledger.query("SHOW work_mem")) == ("18", "9MB")
     ledger.verify()
     volume.wait_until_settled(replicas=1)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "keys"),
+    [
+        (postgres_images.OLD, postgres_images.NEW, {"user": "4242:4242", "read_only": True, "tmpfs": WRITABLE}),
+        (postgres_images.TUNED_OLD, postgres_images.TUNED_NEW, {}),
+    ],
+    ids=["numeric-user", "generated-configuration"],
+)
+def test_what_the_entry_point_prepares_is_prepared(stack: Stack, old: str, new: str, keys: dict[str, Any]) -> None:
+    psql = "psql --host=127.0.0.1 --username=postgres -qAtc"
+    variables = {"POSTGRES_PASSWORD_FILE": SECRET, "PGDATA": f"{PARENT}/cluster"}
+    service = {"image": old, "environment": variables, "volumes": [f"data:{PARENT}"], **keys}
+    database = Application(stack, service, f"{psql} \"INSERT INTO notes VALUES ('NOTE')\"", f"{psql} 'TABLE notes'")
+    database.deploy()
+    database.run(f"{psql} 'CREATE TABLE notes (note text)'")
+    database.add("kept")
+    if new == postgres_images.TUNED_NEW:
+        database.run(f'{psql} "{NEEDS_PRELOADED_LIBRARY}"')
+
+    database.service["image"] = new
+    database.deploy("--accept-risk", RISK)
+
+    assert database.list_notes() == ["kept"]
+    assert database.run(f"{psql} 'SHOW server_version_num'")[0].startswith("18")
 
 
 def test_rehearsal_converts_the_clone_and_reports_the_downtime(database: Database) -> None:

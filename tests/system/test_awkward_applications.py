@@ -1,0 +1,50 @@
+"""Applications with the habits of popular images keep their data through everything that swarmlet does with it."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab import awkward_images
+from lab.awkward_images import DATA, name_image
+from lab.cluster import Cluster
+from lab.upstream import Upstream
+from lab.volumes import volume_cluster
+from tests.system.databases import Stack, a_stack
+from tests.system.life_cycle import SECRET, Application
+
+pytestmark = pytest.mark.full
+SERVICES: dict[str, dict[str, Any]] = {
+    "cloud": {},
+    "distroless": {"read_only": True, "healthcheck": {"test": ["CMD", "/bin/notes", "list"], "interval": "1s"}},
+    "search": {"environment": {"discovery.type": "single-node", "SEARCH_PASSWORD_FILE": SECRET}},
+    "supervised": {"environment": {"PUID": "911"}},
+}
+
+
+@pytest.fixture(scope="module")
+def hosts() -> Iterator[Cluster]:
+    with volume_cluster(None) as lab:
+        awkward_images.publish_all(Upstream(lab))
+        lab.start(timeout_s=60)
+        yield lab
+
+
+@pytest.fixture
+def stack(hosts: Cluster, tmp_path: Path) -> Iterator[Stack]:
+    yield from a_stack(hosts, tmp_path)
+
+
+@pytest.mark.parametrize("name", SERVICES)
+def test_notes_outlast_a_move_a_restore_and_an_update(stack: Stack, name: str) -> None:
+    service = {"image": name_image(name, 1), "volumes": [f"data:{DATA}"], **SERVICES[name]}
+    application = Application(stack, service, "/bin/notes add NOTE", "/bin/notes list", {"replicas": 2})
+    application.deploy()
+
+    application.check_replica()
+    application.check_backup("files")
+    application.check_update(image=name_image(name, 2))
+
+    assert application.run("/bin/notes version") == ["2"]
+    assert application.list_notes() == ["replicated", "saved", "updated"]
