@@ -10,7 +10,7 @@ import os
 import secrets
 import signal
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
-from swarmlet.model.spec import MountKind, TaskTemplate
+from swarmlet.model.spec import Mount, MountKind, TaskTemplate
 from swarmlet.node.container_files import WritableLayer
 from swarmlet.node.runtime.cgroups import UNIFIED, CgroupReader
 from swarmlet.node.runtime.image_source import ImageProvider
@@ -58,7 +58,7 @@ from swarmlet.node.runtime.interface import (
 )
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.runtime.listeners import is_listening
-from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names
+from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names, substitutes
 from swarmlet.node.runtime.podman.confinement import lower_limits, move_writable_layer
 from swarmlet.node.runtime.podman.container_repairs import ContainerRepairer
 from swarmlet.node.runtime.podman.container_spec import (
@@ -78,7 +78,7 @@ from swarmlet.node.runtime.podman.execs import ExecRunner
 from swarmlet.node.runtime.podman.exit_reasons import ExitReasonTracker, parse_exec_failure
 from swarmlet.node.runtime.podman.fences import NetworkFences
 from swarmlet.node.runtime.podman.files import file_mounts
-from swarmlet.node.runtime.podman.guard import LeaseGuard
+from swarmlet.node.runtime.podman.guard import LeaseGuards
 from swarmlet.node.runtime.podman.image_checks import check_created_container
 from swarmlet.node.runtime.podman.image_journal import ImageJournal
 from swarmlet.node.runtime.podman.image_repairs import ImageRepairer
@@ -134,7 +134,7 @@ class PodmanRuntime:
         state_dir: Path,
         workers: int = 4,
     ) -> None:
-        """`state_dir` holds leases, guards and mounted files, and belongs to this node alone."""
+        """`state_dir` holds leases and mounted files, and belongs to this node alone."""
         self._cluster = cluster
         self._node_id = node_id
         self._engine = PodmanEngine(socket_url, workers, state_dir)
@@ -147,11 +147,12 @@ class PodmanRuntime:
             self._engine, self._storage, journal, pulled, detector, self._is_ours, self.remove
         )
         self.puller = ImagePuller(self._engine, pulled, journal, self._repairer, state_dir)
+        self._substitutes_dir = state_dir / "substitutes"
         self._execs = ExecRunner(self._engine)
         self._sessions: PodmanSessions | None = None
 
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
-        self._lease_guard = LeaseGuard(state_dir / "guard", state_dir / LEASES_DIR)
+        self._guards = LeaseGuards(self._leases, state_dir / LEASES_DIR)
         self._fences = NetworkFences(self._leases, state_dir / "fences.json")
 
         self._pods = PodManager(self._engine, cluster, node_id)
@@ -251,21 +252,16 @@ class PodmanRuntime:
     async def create(self, spec: ContainerSpec) -> ContainerId:
         """Create a container, along with its network, pod and volumes, without starting it."""
         try:
-            if spec.template.needs_lease:
-                await asyncio.to_thread(self._lease_guard.install)
-                await asyncio.to_thread(self._leases.prepare, spec.task)
-            return await self._create(spec)
+            with self._guards.issue_ticket(spec.task) if spec.template.needs_lease else nullcontext():
+                return await self._create(spec)
         except OSError as error:
             raise HostResourcesExhausted(f"a task's files can't be written: {error.strerror}") from None
 
     async def _create(self, spec: ContainerSpec) -> ContainerId:
         """Build a container's request, prepare its network and volumes, and create it."""
         mounts = file_mounts(spec)
-        # A task that needs a lease gets the lease guard as its init process, which kills it when the lease expires.
-        guard_settings: dict[str, Any] = {}
         if spec.template.needs_lease:
-            mounts = mounts + self._lease_guard.mounts(spec.task)
-            guard_settings = self._lease_guard.init_settings()
+            mounts = [*mounts, self._guards.describe_ticket(spec.task)]
         try:
             host = await self._detect_host()
             image = await self._image_names.resolve(spec.template.image)
@@ -278,7 +274,7 @@ class PodmanRuntime:
 
             # Build the request. A pod's member gets its network sysctls from the pod instead.
             network = await self._networks.ensure_network(spec.network.subnet)
-            payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard_settings}
+            payload = container_payload(spec, self._cluster, self._node_id, network, mounts)
             payload |= {"image": image, "unsetenv": list_unwanted_variables(spec.template, image_details.environment)}
             payload = rootless.add_port_forwards(payload, spec) if host.is_rootless else payload
             is_bridged = "Networks" in payload
@@ -345,10 +341,23 @@ class PodmanRuntime:
                 return await self._create_once(payload, spec, network)
             except EngineRefused as refused:
                 missing_mount = host_paths.find_missing_mount(spec.template.mounts, str(refused))
-                if missing_mount is None or not missing_mount.may_create_source_directory:
+                if missing_mount is not None and substitutes.has_substitute(missing_mount):
+                    payload = await self._substitute_source(payload, missing_mount)
+                elif missing_mount is not None and missing_mount.may_create_source_directory:
+                    await asyncio.to_thread(host_paths.create_mount_source, missing_mount)
+                else:
                     raise
-                await asyncio.to_thread(host_paths.create_mount_source, missing_mount)
         return await self._create_once(payload, spec, network)
+
+    async def _substitute_source(self, payload: dict[str, Any], mount: Mount) -> dict[str, Any]:
+        """Return a request in which a missing source is replaced."""
+        source = await asyncio.to_thread(
+            substitutes.provide_substitute, mount, self._substitutes_dir, self._engine.socket_path
+        )
+        mounts = [
+            other | {"source": source} if other["source"] == mount.source else other for other in payload["mounts"]
+        ]
+        return payload | {"mounts": mounts}
 
     async def _create_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
         """Send one request to create the container, after creating its pod if it needs one."""
@@ -405,6 +414,7 @@ class PodmanRuntime:
             raise NoSuchContainer(container_id)
 
         await self._container_repairer.check_before_restart(observation)
+        host_paths.restore_runtime_directories(source for _target, source in observation.paths)
         if observation.started_at is None:
             inspected = await check_created_container(self._engine, container_id)
             self._lister.known_containers[container_id] = inspected.to_summary()  # now with its image's id
@@ -412,7 +422,10 @@ class PodmanRuntime:
             # So a power cut can damage only a container that has never run, and recreating that loses nothing.
             await self._storage.sync()
         self._exit_reasons.record_start_request(container_id)
-        if labels.get(NAME_SERVER_LABEL) or self._ipv6.is_available():
+        if self._guards.is_leased(observation.task):
+            if not await self._prepare_guard(observation, on_address):
+                return None
+        elif labels.get(NAME_SERVER_LABEL) or self._ipv6.is_available():
             await self._prepare_network(observation, on_address)
         await self._engine.start_container(container_id)
 
@@ -433,7 +446,24 @@ class PodmanRuntime:
         )
         return container.labels
 
-    async def _prepare_network(self, last_run: ContainerObservation, on_address: OnAddress) -> None:
+    async def _prepare_guard(self, last_run: ContainerObservation, on_address: OnAddress) -> bool:
+        """Set up a leased container, and guard it before its program runs. Return False if it has no lease."""
+        try:
+            with self._guards.issue_ticket(last_run.task):
+                container = await self._prepare_network(last_run, on_address)
+        except OSError as error:
+            raise HostResourcesExhausted(f"a task's files can't be written: {error.strerror}") from None
+        try:
+            is_guarded = await asyncio.to_thread(self._guards.start, container)
+        except ContainerFailed:
+            await self._engine.abandon_start(container.id)
+            raise
+        if not is_guarded:
+            await self._engine.abandon_start(container.id)
+            await self._observer.refresh(container.id)
+        return is_guarded
+
+    async def _prepare_network(self, last_run: ContainerObservation, on_address: OnAddress) -> ContainerObservation:
         """Set up a container's network before its program runs, since the first instruction may need it."""
         container_id = last_run.id
         if last_run.started_at is not None:
@@ -446,6 +476,7 @@ class PodmanRuntime:
         await self._dns_redirect.prepare(container)
         if on_address is not None and container.name_server and container.address:
             await on_address(container.address)
+        return container
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
         """Send the stop signal, then SIGKILL after `grace_s`, and wait for the exit."""
@@ -640,6 +671,7 @@ class PodmanRuntime:
 
     def move_fences(self) -> None:
         """Make the kernel cut off each leased task's network when its stored lease ends. Does not block."""
+        self._guards.replace_missing(self._observer.state_cache.observations())
         self._fences.update(self._observer.state_cache.observations())
 
     def _on_container_started(self, observation: ContainerObservation) -> None:
@@ -665,6 +697,7 @@ class PodmanRuntime:
         self._dns_redirect.close()
         self._ipv6.close()
         self._fences.close()
+        self._guards.close()
         await self._engine.close()
 
     def _is_ours(self, labels: Mapping[str, str]) -> bool:
