@@ -1,5 +1,6 @@
 """Databases whose entry points prepare their start keep their data, also where swarmlet starts them by itself."""
 
+import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,7 +53,7 @@ def deploy_postgres(stack: Stack, image: str, settings: dict[str, Any], port: in
 def check_update(database: Application) -> None:
     """Check an update, whose rehearsal must have read the tables."""
     report = database.check_update(environment=database.service["environment"] | {"RELEASE": "2"})
-    assert "1 table" in " ".join(report["checked"]), report
+    assert re.search(r"rows? in \d+ (PostgreSQL|MySQL) table", " ".join(report["checked"])), report
 
 
 @pytest.mark.parametrize("image", ["postgis/postgis:17-3.5", "tuned/postgres:17"])
