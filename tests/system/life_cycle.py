@@ -24,8 +24,8 @@ class Application:
     settings: dict[str, Any] = field(default_factory=dict)
     """The volume's `x-swarmlet`."""
 
-    def deploy(self, *options: str) -> str:
-        """Deploy the service as it is now, and return the standard output."""
+    def deploy(self, *options: str) -> None:
+        """Deploy the service as it is now."""
         (self.stack.directory / "password").write_text(PASSWORD)
         compose = {
             "services": {"app": self.service | {"secrets": ["password"]}},
@@ -34,7 +34,7 @@ class Application:
         }
         file = self.stack.directory / "compose.yaml"
         file.write_text(json.dumps(compose))
-        return self.stack.cli("deploy", self.stack.name, "--file", str(file), *options).stdout
+        self.stack.cli("deploy", self.stack.name, "--file", str(file), *options)
 
     def run(self, command: str) -> list[str]:
         """Run a command in the task once that works, and return the words of its output."""
@@ -53,16 +53,24 @@ class Application:
     def list_notes(self) -> list[str]:
         return self.run(self.list_command)
 
-    def check_replica(self) -> None:
-        """Check that the service continues with its data on the node of the replica."""
+    def check_replica(self, own_file: str = "") -> None:
+        """Check that the service continues with its data on the node of the replica.
+
+        `own_file` is a file that its entry point writes outside the volume. Only that may need `--force`.
+        """
         volume = self.stack.volume()
         self.add("replicated")
         notes = self.list_notes()
         volume.wait_until_replicated()
         volume.wait_until_settled(replicas=1)
         (replica,) = volume.replicas()
+        move = ["volume", "move", volume.name, replica.name, "--yes"]
+        if own_file:
+            refusal = output(self.stack.cli(*move, check=False))
+            assert "loses 1 file outside volumes" in refusal and own_file in refusal
+            move.append("--force")
 
-        self.stack.cli("volume", "move", volume.name, replica.name, "--yes")
+        self.stack.cli(*move)
 
         assert volume.primary() is replica
         assert self.list_notes() == notes
@@ -80,15 +88,19 @@ class Application:
         self.stack.cli("restore", "--volume", name, "--from", "latest", "--yes")
         assert self.list_notes() == notes
 
-    def check_update(self, **changes: Any) -> dict[str, Any]:
-        """Check that a change passes its rehearsal, needs no approval and keeps the data. Return the report."""
+    def check_update(self, *risks: str, **changes: Any) -> dict[str, Any]:
+        """Check that a rehearsed change has only the given risks, and keeps the data. Return the rehearsal's report."""
         notes = self.list_notes()
         self.service = self.service | changes
 
-        deployment = json.loads(self.deploy("--rehearse", "--apply", "-o", "json"))
+        self.deploy("--rehearse", "--apply", *(f"--accept-risk={risk}" for risk in risks))
 
+        agent, path = self.stack.cluster.agents[0], f"/v1/stacks/{self.stack.name}/deployments"
+        number = max(item["number"] for item in agent.get(path)["items"])
+        deployment = agent.get(f"{path}/{number}")
         report: dict[str, Any] = deployment["rehearsal"]
-        assert (report["outcome"], deployment["risks"], deployment["status"]) == ("passed", [], "healthy")
+        assert [risk["id"] for risk in deployment["risks"]] == list(risks)
+        assert (report["outcome"], deployment["status"]) == ("needs approval" if risks else "passed", "healthy")
         self.add("updated")
         assert self.list_notes() == [*notes, "updated"]
         return report

@@ -14,13 +14,16 @@ from lab.volumes import volume_cluster
 from tests.system.databases import Stack, a_stack
 from tests.system.life_cycle import SECRET, Application
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.parts(2)]
 SERVICES: dict[str, dict[str, Any]] = {
     "cloud": {},
     "distroless": {"read_only": True, "healthcheck": {"test": ["CMD", "/bin/notes", "list"], "interval": "1s"}},
     "search": {"environment": {"discovery.type": "single-node", "SEARCH_PASSWORD_FILE": SECRET}},
     "supervised": {"environment": {"PUID": "911"}},
 }
+OWN_FILES = {"supervised": "/etc/passwd"}
+RISKS = {"cloud": ["unsafe-rollback:shop"]}
+"""Its old version refuses to start after the new one."""
 
 
 @pytest.fixture(scope="module")
@@ -42,9 +45,9 @@ def test_notes_outlast_a_move_a_restore_and_an_update(stack: Stack, name: str) -
     application = Application(stack, service, "/bin/notes add NOTE", "/bin/notes list", {"replicas": 2})
     application.deploy()
 
-    application.check_replica()
+    application.check_replica(OWN_FILES.get(name, ""))
     application.check_backup("files")
-    application.check_update(image=name_image(name, 2))
+    application.check_update(*RISKS.get(name, ()), image=name_image(name, 2))
 
     assert application.run("/bin/notes version") == ["2"]
     assert application.list_notes() == ["replicated", "saved", "updated"]
