@@ -68,7 +68,7 @@ AREAS = {
     "main": "run setup_command",
     "network": "distance egress isolation names names_quorum ports reach vip",
     "node": "boot containers damaged_node devices disks faults kept_containers pods power_cuts power_loss processes "
-    "task_order",
+    "same_process task_order",
     "outbound": "alerts git upstream_parity volume_backups",
     "workloads": "jobs limits main_job observation pods rollouts scaling scheduler wrong_port",
     # Features.

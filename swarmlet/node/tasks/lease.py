@@ -24,5 +24,5 @@ class TaskLease:
         self._has_expired_during_run = False
 
     def may_have_expired(self, now: float) -> bool:
-        """Return whether the container's init script may have seen the lease expire during the current run."""
+        """Return whether the container's guard may have seen the lease expire during the current run."""
         return self._has_expired_during_run or self.until <= now + STOP_AHEAD_S
