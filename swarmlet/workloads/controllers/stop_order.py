@@ -48,7 +48,10 @@ def defer_stops(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> No
         related_ids.update(service.id for service in services)
     status = _read_status(view, related_ids)
     # A stop counts even if it is deferred itself. The waits still end, because `depends_on` has no cycles.
-    leaving_ids = {id_ for id_, plan in plans.items() if any(_is_running(stop.record) for stop in plan.stops.values())}
+    leaving_ids = set()
+    for id_, plan in plans.items():
+        if any(_is_running(stop.record) for stop in plan.stops.values()):
+            leaving_ids.add(id_)
 
     for plan, stop, limit in candidates:
         with view.service_scope(plan.service.id):
