@@ -13,9 +13,9 @@ from lab.tasks import deploy
 pytestmark = pytest.mark.full
 
 WITHIN_S = 120.0
-DATABASE = "sleep 3; echo ok >/data/index.html; trap exit TERM; httpd -f -p 80 -h /data & wait"
+DATABASE = "sleep 8; echo ok >/data/index.html; trap exit TERM; httpd -f -p 80 -h /data & wait"
 APP = """
-ask() { echo "$$1 $$(timeout 5 busybox wget -qO- db)" >>/data/log; }
+ask() { echo "$$1 $$(timeout 3 busybox wget -qO- db)" >>/data/log; }
 ask start
 trap 'sleep 3; ask flush; exit' TERM
 sleep 9999 & wait
@@ -27,9 +27,10 @@ def build_stack(**task: Any) -> dict[str, Any]:
     task |= {"restart": "always", "stop_grace_period": "30s"}
     check = {"test": ["CMD", "busybox", "wget", "-qO-", "127.0.0.1"], "interval": "1s", "retries": 60}
     database = {"command": ["sh", "-c", DATABASE], "volumes": ["db:/data"], "healthcheck": check}
-    app = {"command": ["sh", "-c", APP], "volumes": ["app:/data"]}
+    # With a shared volume, a drain must stop both services for the same move.
+    app = {"command": ["sh", "-c", APP], "volumes": ["db:/data"]}
     app_after_database = {**app, "depends_on": {"db": {"condition": "service_healthy"}}}
-    return {"services": {"db": task | database, "app": task | app_after_database}, "volumes": {"db": {}, "app": {}}}
+    return {"services": {"db": task | database, "app": task | app_after_database}, "volumes": {"db": {}}}
 
 
 def split_complete_log(log: str) -> list[str]:
