@@ -42,6 +42,8 @@ RESOURCE_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.EN
 ACCEPT_BACKLOG = 1024
 TCP_PROBES = 4
 """Connection attempts per probe. One success suffices; at 10 % loss all fail for one live host in a thousand."""
+LAST_INPUT_BYTES_MAX = 256_000
+"""The size of one read of the event loop."""
 CHECKS_PER_ITERATION = 128
 """Connections checked per loop iteration, about a millisecond of work."""
 
@@ -167,6 +169,24 @@ def has_unread_input(connected: HasDescriptor | None) -> bool:
         except OSError:
             pass  # the connection was reset
     return True
+
+
+def read_last_input(transport: asyncio.BaseTransport | None) -> bytes:
+    """Return the input that a failed TCP connection had received before its reset. Call it in `connection_lost`.
+
+    The event loop stops reading at the first failed write, although the peer may have sent its reason for closing.
+    """
+    # The socket of an encrypted transport belongs to the TLS layer, which calls this function itself.
+    if transport is None or transport.get_extra_info("ssl_object") is not None:
+        return b""
+    connected: HasDescriptor | None = transport.get_extra_info("socket")
+    if connected is None or connected.fileno() < 0:
+        return b""
+    try:
+        with borrow_socket(connected) as connection:
+            return connection.recv(LAST_INPUT_BYTES_MAX, socket.MSG_DONTWAIT)
+    except OSError:
+        return b""
 
 
 class CheckableConnection(Protocol):

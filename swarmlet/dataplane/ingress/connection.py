@@ -7,7 +7,7 @@ from typing import Protocol
 from swarmlet._util.connection_budget import DescriptorReservation
 from swarmlet._util.memory_budget import MemoryAccount
 from swarmlet.cluster.transport.sized_reads import SizedReader, size_reads
-from swarmlet.cluster.transport.sockets import has_unread_input
+from swarmlet.cluster.transport.sockets import has_unread_input, read_last_input
 from swarmlet.dataplane.ingress.exchange import Downstream, Upstream
 from swarmlet.dataplane.ingress.rules import TaskTls
 from swarmlet.dataplane.proxy.balancer import EndpointLoad
@@ -109,7 +109,10 @@ class TaskConnection(HttpConnection, ABC):
             self._reader.budget = account
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Release the descriptor reservation and remove the connection from its pool."""
+        """Handle the task's last bytes, release the descriptor reservation, and leave the pool."""
+        # A task that responds and closes without reading the whole request causes a reset, which a write may see first.
+        if exc is not None and (data := read_last_input(self.transport)):
+            self.data_received(data)
         self.transport = None
         self._reader = None
         self.release_descriptor()

@@ -35,7 +35,16 @@ from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse, Unverif
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
 from swarmlet.dataplane.ingress.rules import AuthService, Backend, RateLimit, Rule, TaskTls
 from swarmlet.dataplane.ingress.samples import RESPONSE_S_MAX, merge_samples
-from swarmlet.dataplane.ingress.targets import decode_path, normalize_path, strip_path_prefix
+from swarmlet.dataplane.ingress.targets import (
+    AMBIGUOUS_PATH,
+    check_path,
+    decode_path,
+    decode_unreserved,
+    list_partial_readings,
+    normalize_path,
+    protect_needless_escapes,
+    strip_path_prefix,
+)
 from swarmlet.dataplane.protocol.messages import DataPlaneConfig
 from swarmlet.dataplane.protocol.table import (
     NO_ROUTE,
@@ -179,24 +188,14 @@ class Ingress:
         if (challenge_response := self.certificates.challenges.http01_response(request.path, request.host)) is not None:
             raise IngressGeneratedResponse(200, "", body=challenge_response)
 
-        path = normalize_path(request.path)
-        dispatcher = self._index.find(request.host, path)
+        if AMBIGUOUS_PATH.search(request.path) is None:
+            dispatcher = self._index.find(request.host, request.path)
+        else:
+            dispatcher = self._match_ambiguous_path(request)
         if dispatcher is None:
             raise IngressGeneratedResponse(404, "no route matches this host and path")
 
-        if path != request.path:
-            # Rules are matched against the normalized path, but a service may take the path literally. For such a
-            # service, `/;x/public` is not `/public`, so the request must not bypass the rule for its literal path.
-            literal_match = self._index.find(request.host, decode_path(request.path))
-            if literal_match is None:
-                # Only normalization made the path match. An exact or string-prefix rule does not allow that.
-                is_ambiguous = dispatcher.rule.is_exact or dispatcher.rule.is_string_prefix
-            else:
-                is_ambiguous = literal_match is not dispatcher and literal_match.rule.restricts_access
-            if is_ambiguous:
-                raise IngressGeneratedResponse(400, AMBIGUOUS_ROUTE)
-
-        if dispatcher.rule.is_string_prefix and dispatcher.rule.strips_path:
+        if dispatcher.rule.is_string_prefix and dispatcher.rule.strips_path and dispatcher.rule.path != "/":
             # Once the prefix `/api` is stripped, `/apiadmin` is the same request as `/api/admin`. It must not bypass
             # a more restrictive rule for that path.
             prefix = dispatcher.rule.path.rstrip("/").encode()
@@ -211,6 +210,41 @@ class Ingress:
 
         if not client.is_secure and self._setup.https_port and self._should_redirect_to_https(dispatcher.rule, request):
             raise redirect_to_https(request, self._setup.https_port)
+        return dispatcher
+
+    def _match_ambiguous_path(self, request: RequestHead) -> RuleDispatcher | None:
+        """Return the rule for a path that services read in different ways. Raises `IngressGeneratedResponse`.
+
+        The request's needless escapes are decoded if the choice of the rule depends on them.
+        """
+        catch_all = self._index.find_catch_all(request.host)
+        if catch_all is not None and not catch_all.rule.inspects_path:
+            check_path(request.path)
+            return catch_all
+
+        dispatcher = self._index.find(request.host, normalize_path(request.path))
+        if dispatcher is None:
+            return None
+
+        # Rules are matched against the normalized path, but a service may normalize less. For such a service,
+        # `/;x/public` is not `/public`, so the request must not bypass the rule for any other reading.
+        decoded_path = decode_unreserved(request.path)
+        for reading in list_partial_readings(decoded_path):
+            other_match = self._index.find(request.host, decode_path(reading))
+            if other_match is None:
+                # Only normalization made the path match. An exact or string-prefix rule does not allow that.
+                is_ambiguous = dispatcher.rule.is_exact or dispatcher.rule.is_string_prefix
+            else:
+                is_ambiguous = other_match is not dispatcher and other_match.rule.restricts_access
+            if is_ambiguous:
+                raise IngressGeneratedResponse(400, AMBIGUOUS_ROUTE)
+
+        # For a service that routes without decoding, such as Express, `/%70ublic` is not `/public` either.
+        if decoded_path != request.path:
+            for reading in list_partial_readings(protect_needless_escapes(request.path)):
+                if self._index.find(request.host, decode_path(reading)) is not dispatcher:
+                    request.path = decoded_path
+                    break
         return dispatcher
 
     def _should_redirect_to_https(self, rule: Rule, request: RequestHead) -> bool:

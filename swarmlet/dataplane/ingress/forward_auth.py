@@ -21,7 +21,7 @@ from swarmlet.dataplane.ingress.replies import (
     RelayedResponse,
 )
 from swarmlet.dataplane.ingress.rules import AuthService
-from swarmlet.dataplane.ingress.targets import list_path_readings
+from swarmlet.dataplane.ingress.targets import decode_unreserved, list_partial_readings, list_path_readings
 
 TIMEOUT_S = 30.0
 BODY_BYTES_MAX = 1 << 20
@@ -54,9 +54,11 @@ class ForwardAuthClient:
     async def authorize(self, exchange: HttpExchange, forwarded: ForwardingInfo) -> Fields:
         """Request approval, and return the headers to copy from it. Raises `IngressGeneratedResponse`."""
         # The auth service must approve every host and every interpretation of the path that the backend might use. The
-        # headers are copied from the approval of the request as it was sent.
+        # headers are copied from the approval of the request as it was sent, without needless escapes.
         hosts = [exchange.request.host, *self._original_hosts]
-        first_variant, *other_variants = product(hosts, list_path_readings(exchange.request.path))
+        path = exchange.request.path
+        readings = dict.fromkeys(list_path_readings(decode_unreserved(path)) + list_partial_readings(path))
+        first_variant, *other_variants = product(hosts, readings)
         auth_fields = await self._request_approval(exchange, forwarded, *first_variant)
         for variant in other_variants:
             if not exchange.is_finished:

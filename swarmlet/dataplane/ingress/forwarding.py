@@ -2,6 +2,7 @@
 
 `X-Forwarded-*` is the common convention, `Forwarded` is the standard (RFC 7239), and `X-Request-Id` correlates logs.
 Clients can forge these headers, so incoming values are used only if they come from a trusted proxy.
+A client's own `X-Request-Id` is passed on, because webhooks may sign it. The ingress's own log does not use it.
 """
 
 import os
@@ -59,9 +60,8 @@ def resolve_forwarding(
     if names_another_client:
         peer = peer._replace(is_behind_untrusted_proxy=True)
     request_id = f"{_REQUEST_ID_PREFIX}{next(_request_numbers):08x}"
-    return ForwardingInfo(
-        peer, request_id, [*_forwarding_headers(peer, authority), (b"X-Request-Id", request_id.encode())]
-    )
+    forwarded_id = control_headers.get(b"x-request-id") or request_id.encode()
+    return ForwardingInfo(peer, request_id, [*_forwarding_headers(peer, authority), (b"X-Request-Id", forwarded_id)])
 
 
 @lru_cache(maxsize=4096)
@@ -124,7 +124,8 @@ def _resolve_via_proxy(
         earlier_hops = b", ".join([b"for=" + _format_node(address.encode()) for address in chain])
     last_hop = _format_forwarded_element(proxy.address.encode(), authority, b"https" if proxy.is_secure else b"http")
     fields[b"Forwarded"] = b", ".join(filter(None, (earlier_hops, last_hop)))
-    return ForwardingInfo(client, request_id, [*fields.items(), (b"X-Request-Id", request_id.encode("latin-1"))])
+    fields[b"X-Request-Id"] = control_headers.get(b"x-request-id") or request_id.encode()
+    return ForwardingInfo(client, request_id, list(fields.items()))
 
 
 def _original_client(chain: list[str], trusted_proxies: Networks) -> str:

@@ -89,7 +89,7 @@ class RequestHead(Struct, gc=False):
     authority: bytes
     """Host and port as sent by the client."""
     path: bytes
-    """The path as sent by the client, without needless escapes."""
+    """The path as sent by the client, until a rule edits it."""
     query: bytes
     """The query string with its question mark, or empty."""
     fields: Fields

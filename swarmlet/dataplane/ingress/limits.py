@@ -21,3 +21,5 @@ STALL_TIMEOUT_S = 60.0
 """How long a client may stall while sending its body or reading its response."""
 LINGER_S = 2.0
 """How long a closing connection is still read, because a reset makes the client lose unread data."""
+LINGER_S_MAX = 30.0
+"""The same for a client that keeps sending. Many read no response until their upload is complete."""

@@ -58,6 +58,12 @@ class _HostRules(Generic[T]):
         self.prefixes.setdefault(path, entry)
         self.longest_prefix_bytes = max(self.longest_prefix_bytes, len(path))
 
+    @property
+    def catch_all(self) -> T | None:
+        """The entry that matches every path, if it is the only one."""
+        is_single = len(self.prefixes) == 1 and not self.exact and not self.string_prefixes
+        return self.prefixes.get(b"") if is_single else None
+
     def find(self, path: bytes) -> T | None:
         """Return the entry that matches a path exactly, or else the entry with the longest matching prefix."""
         entry = self.exact.get(path)
@@ -95,4 +101,11 @@ class RuleIndex(Generic[T]):
             rules = self._hosts.get(pattern)
             if rules is not None and (entry := rules.find(path)) is not None:
                 return entry
+        return None
+
+    def find_catch_all(self, host: bytes) -> T | None:
+        """Return the entry that gets all requests for a lowercase host, or None if the choice depends on the path."""
+        for pattern in (host, b"*." + host.partition(b".")[2], ANY):
+            if (rules := self._hosts.get(pattern)) is not None:
+                return rules.catch_all
         return None

@@ -1,6 +1,7 @@
 """Redirects and path rewrites by regular expression, like Traefik's `redirectRegex` and `replacePathRegex`.
 
 A pattern that cannot be evaluated stops the request, because a redirect may be all that protects a path.
+Patterns decide about a path without its needless escapes. The result keeps them only if that changes nothing else.
 """
 
 import re
@@ -13,7 +14,13 @@ from swarmlet.dataplane.ingress.forwarding import ClientInfo
 from swarmlet.dataplane.ingress.heads import RequestHead
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 from swarmlet.dataplane.ingress.rules import Rule
-from swarmlet.dataplane.ingress.targets import check_derived_path, decode_unreserved, list_path_readings
+from swarmlet.dataplane.ingress.targets import (
+    canonicalize_path,
+    check_derived_path,
+    decode_unreserved,
+    list_partial_readings,
+    list_path_readings,
+)
 
 FREE_CPU_S = 0.0001
 """Cheaper matches are not charged, so that ordinary patterns never exhaust the budget under load."""
@@ -47,6 +54,21 @@ def redirect_by_pattern(rule: Rule, request: RequestHead, client: ClientInfo, bu
 
 def rewrite_path(rule: Rule, path: bytes, budget: CpuBudget) -> bytes:
     """Return the path after the rule's rewrites. Raises `IngressGeneratedResponse`."""
+    decoded_path = decode_unreserved(path)
+    result = _apply_rewrites(rule, decoded_path, budget)
+    if decoded_path == path:
+        return result
+    return _prefer_spelling(_apply_rewrites(rule, path, budget), result)
+
+
+def _prefer_spelling(as_sent: bytes | None, result: bytes) -> bytes:
+    """Return the result for the client's spelling if it differs from `result` only in needless escapes."""
+    if as_sent is not None and decode_unreserved(as_sent) == decode_unreserved(result):
+        return as_sent
+    return result
+
+
+def _apply_rewrites(rule: Rule, path: bytes, budget: CpuBudget) -> bytes:
     for pattern, replacement in rule.rewrites:
         # Servers decode and normalize paths differently. The first interpretation that matches is rewritten.
         for reading in list_path_readings(path):
@@ -57,27 +79,31 @@ def rewrite_path(rule: Rule, path: bytes, budget: CpuBudget) -> bytes:
 
 
 def _list_urls(request: RequestHead, client: ClientInfo, host: bytes) -> list[bytes]:
-    """Return a request's URL under a host name as it was sent and, if that differs, in its canonical form."""
+    """Return a request's URL under a host name as it was sent, then without needless escapes, then in other forms."""
     scheme = b"https://" if client.is_secure else b"http://"
     authority = request.authority if host == request.host else host + request.authority[len(request.host) :]
-    # The canonical form keeps `/./admin` or `HOST.:80` from evading a pattern.
-    normalized_path = list_path_readings(request.path)[-1]  # the normalized reading comes last
-    canonical = host + normalized_path + decode_unreserved(request.query)
-    as_sent = authority + request.path + request.query
-    return [scheme + rest for rest in dict.fromkeys((as_sent, canonical))]
+    decoded_path = decode_unreserved(request.path)
+    urls = [scheme + authority + path + request.query for path in (request.path, decoded_path)]
+    # The canonical forms keep `/./admin` or `HOST.:80` from evading a pattern.
+    canonical_query = decode_unreserved(request.query)
+    for reading in (canonicalize_path(decoded_path), *list_partial_readings(decoded_path)):
+        urls.append(scheme + host + reading + canonical_query)
+    return urls
 
 
 def _find_redirect(rule: Rule, urls: list[bytes], budget: CpuBudget) -> tuple[bytes, bool] | None:
     """Return the location of the first redirect that changes a URL, and whether it is permanent."""
+    as_sent, decoded, *other_forms = urls
     for pattern, replacement, is_permanent in rule.regex_redirects:
-        for url in urls:
+        for url in dict.fromkeys((decoded, *other_forms, as_sent)):
             location = _substitute(pattern, replacement, url, budget)
             if location is None:
                 continue
             # A pattern that maps the URL to itself would cause a redirect loop, so the next pattern is tried.
-            url_as_sent = urls[0]
-            if location in (url, url_as_sent):
+            if location in (url, decoded, as_sent):
                 break
+            if as_sent not in (url, decoded):
+                location = _prefer_spelling(_substitute(pattern, replacement, as_sent, budget), location)
             return location, is_permanent
     return None
 

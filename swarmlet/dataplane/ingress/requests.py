@@ -1,5 +1,7 @@
 """Validation of request heads (RFC 9112, 3 and 6; RFC 9110, 7.6.1 and 7.8). No I/O."""
 
+import re
+
 from swarmlet.dataplane.ingress import limits
 from swarmlet.dataplane.ingress.heads import (
     UNKNOWN_LENGTH,
@@ -13,6 +15,8 @@ from swarmlet.dataplane.ingress.targets import parse_host, parse_request_target
 
 HTTP_1_0 = "1.0"
 HTTP_1_1 = "1.1"
+METHOD = re.compile(rb"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,32}")
+STANDARD_METHODS = frozenset({b"GET", b"HEAD", b"POST", b"PUT", b"PATCH", b"DELETE", b"OPTIONS", b"TRACE", b"CONNECT"})
 
 
 def build_request_head(
@@ -23,6 +27,9 @@ def build_request_head(
         raise IngressGeneratedResponse(505, "unsupported HTTP version")
     if method == b"CONNECT":
         raise IngressGeneratedResponse(501, "CONNECT is not supported")
+    # Some services ignore case. They would treat `head` or `connect` in a way that the ingress does not expect.
+    if method not in STANDARD_METHODS and method.upper() in STANDARD_METHODS:
+        raise IngressGeneratedResponse(501, "a standard method must be in upper case")
     if len(target) > limits.TARGET_BYTES_MAX:
         raise IngressGeneratedResponse(414, f"the request target exceeds {limits.TARGET_BYTES_MAX} bytes")
     if len(fields) > limits.FIELDS_MAX:

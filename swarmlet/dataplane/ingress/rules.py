@@ -133,6 +133,11 @@ class Rule(NamedTuple):
         return any((*checks, self.redirect, self.regex_redirects))
 
     @property
+    def inspects_path(self) -> bool:
+        """True if the treatment of a request that matches the rule depends on its path."""
+        return bool(self.auth_services or self.regex_redirects or self.rewrites)
+
+    @property
     def has_login(self) -> bool:
         """True if clients must send a password or a session."""
         return bool(self.users or self.auth_services)

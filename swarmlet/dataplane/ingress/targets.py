@@ -2,10 +2,12 @@
 
 - A request target is a path, an absolute URI or `*` (RFC 9112, 3.2). A URI's host overrides the Host header (3.2.2).
 - Services interpret paths differently: some decode `%2F`, and some treat `/a;b` as `/a`. Rules are matched against the
-  most aggressive normalization (`normalize_path`), but the client's path is forwarded. Only needless escapes, as in
-  `/%61dmin`, are decoded at once, because no service may tell them apart (RFC 3986, 6.2.2.2).
+  most aggressive normalization (`normalize_path`), but the client's path is forwarded, because it may be signed.
+- Needless escapes, as in `/%61dmin`, mean nothing (RFC 3986, 6.2.2.2), but some services route without decoding them.
+  They are therefore decoded if a rule would treat the two spellings differently.
 - Some services resolve `..`, while others treat `/admin/..` as being under `/admin`. Regular clients resolve it
-  themselves, so it indicates an attempt to bypass a rule and is rejected.
+  themselves, so it indicates an attack and is rejected. Within a segment, as in `/a%2F..%2Fb`, it may be data. It is
+  then rejected only if a rule depends on the path.
 """
 
 import re
@@ -28,9 +30,23 @@ SLASH = re.compile(rb"[/\\]")
 """Browsers and many services accept both separators (https://url.spec.whatwg.org)."""
 ESCAPED_UNRESERVED = re.compile(rb"(?i)%(2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9A]|5F|7E)")
 """Matches the percent-encoding of a letter, a digit or one of `-._~`, which never need it."""
+PARENT_SEGMENT = re.compile(rb"(?i)/(\.|%2E){2}(/|$)")
+"""Matches a segment that is `..` for every service that resolves paths."""
+NORMALIZATIONS = (
+    (re.compile(rb";[^/]*"), b""),  # parameters, which Tomcat drops before it decodes
+    (re.compile(rb"(?i)%2F"), b"/"),
+    (re.compile(rb"\\"), b"/"),
+    (re.compile(rb"(?i)%5C"), b"/"),
+    (re.compile(rb"(?i)(;|%3B)[^/]*"), b""),  # parameters, after decoding
+    (re.compile(rb"/\.(?=/)|(?<=/)\.$"), b""),
+    (re.compile(rb"//+"), b"/"),
+)
+"""The patterns and replacements of the steps of `normalize_path`. Each service applies some of them."""
+READINGS_MAX = 16
 NON_ASCII = re.compile(rb"[\x80-\xff]")
 INVALID_IN_TARGET = re.compile(rb"[^!-~]|#")
 """Fragments, which clients must not send, and characters that are invalid in a URI."""
+AMBIGUOUS_PARENT = "the path has an ambiguous .. segment"
 
 
 @lru_cache(maxsize=4096)
@@ -70,8 +86,6 @@ def parse_request_target(method: bytes, target: bytes, host: bytes) -> tuple[byt
         if INVALID_IN_TARGET.search(target):
             raise IngressGeneratedResponse(400, "invalid path")
     path, question_mark, query = target.partition(b"?")
-    if b"%" in path and not BAD_ESCAPE.search(path):  # `%%36%31` must not become a valid escape
-        path = decode_unreserved(path)
     return host, _collapse_leading_slashes(path), question_mark + query
 
 
@@ -85,28 +99,55 @@ def _collapse_leading_slashes(path: bytes) -> bytes:
     return b"/" + path.lstrip(b"/\\") if path[1:2] in (b"/", b"\\") else path
 
 
-def normalize_path(path: bytes) -> bytes:
-    """Normalize a path for rule matching. Raises `IngressGeneratedResponse` for `..` and invalid escapes."""
-    if AMBIGUOUS_PATH.search(path) is None:
-        return path
+def check_path(path: bytes) -> None:
+    """Raise `IngressGeneratedResponse` for a path that no route forwards: one with `..` or an invalid escape."""
     if BAD_ESCAPE.search(path):
         raise IngressGeneratedResponse(400, "the path has invalid percent-encoding")
+    if PARENT_SEGMENT.search(path):
+        raise IngressGeneratedResponse(400, AMBIGUOUS_PARENT)
+
+
+def normalize_path(path: bytes) -> bytes:
+    """Normalize a path for rule matching. Raises `IngressGeneratedResponse` for any `..` and for invalid escapes."""
+    if AMBIGUOUS_PATH.search(path) is None:
+        return path
+    check_path(path)
     # Decode the escapes, split at both kinds of slash, and drop path parameters such as `;x`.
     raw_segments = [part.partition(b";")[0] for part in SLASH.split(unquote_to_bytes(path))]
     if b".." in raw_segments:
-        raise IngressGeneratedResponse(400, "the path has an ambiguous .. segment")
+        raise IngressGeneratedResponse(400, AMBIGUOUS_PARENT)
     segments = [name for name in raw_segments if name not in (b"", b".")]
     is_directory = raw_segments[-1] in (b"", b".")
     return b"/" + b"/".join(segments) + (b"/" if is_directory and segments else b"")
 
 
+def canonicalize_path(path: bytes) -> bytes:
+    """Return a path's normalized form with percent-encoding. Raises `IngressGeneratedResponse`."""
+    return quote_from_bytes(normalize_path(path), safe=UNQUOTED).encode()
+
+
+def list_partial_readings(path: bytes) -> list[bytes]:
+    """Return a path, and its results for each combination of `NORMALIZATIONS`. Raises `IngressGeneratedResponse`.
+
+    A service that merges slashes but keeps parameters reads `/./admin/;x/public` neither literally nor in full.
+    """
+    readings = [path]
+    if AMBIGUOUS_PATH.search(path) is None:
+        return readings
+    for pattern, replacement in NORMALIZATIONS:
+        results = [pattern.sub(replacement, reading) for reading in readings]
+        readings = list(dict.fromkeys(readings + results))
+        if len(readings) > READINGS_MAX:
+            raise IngressGeneratedResponse(400, "the path can be read in too many ways")
+    return readings
+
+
 def list_path_readings(path: bytes) -> list[bytes]:
-    """Return a path and, if it differs, its normalized form with percent-encoding. Raises `IngressGeneratedResponse`.
+    """Return a path, its canonical form and its partial readings. Raises `IngressGeneratedResponse`.
 
     A check that looks only at the first can be evaded with `/./admin` or `/admin;x`.
     """
-    canonical = quote_from_bytes(normalize_path(path), safe=UNQUOTED).encode()
-    return [path] if canonical == path else [path, canonical]
+    return list(dict.fromkeys((path, canonicalize_path(path), *list_partial_readings(path))))
 
 
 def decode_unreserved(text: bytes) -> bytes:
@@ -117,6 +158,11 @@ def decode_unreserved(text: bytes) -> bytes:
 def decode_path(path: bytes) -> bytes:
     """Return the most literal reading of a path, in which only `/` separates segments."""
     return b"/".join(unquote_to_bytes(segment).replace(b"/", b"%2F") for segment in path.split(b"/"))
+
+
+def protect_needless_escapes(path: bytes) -> bytes:
+    """Encode the `%` of needless escapes, so that `decode_path` leaves them as a service that does not decode does."""
+    return ESCAPED_UNRESERVED.sub(rb"%25\1", path)
 
 
 def strip_path_prefix(path: bytes, prefix: bytes) -> bytes:

@@ -19,7 +19,7 @@ def told(client: ClientInfo, **message: bytes) -> tuple[ClientInfo, dict[bytes, 
 def test_forwarding_headers_from_an_untrusted_client_are_replaced() -> None:
     client = ClientInfo("192.0.2.1", is_secure=True, port=443)
 
-    sender, fields = told(client, x_forwarded_for=b"10.1.1.1", forwarded=b"for=10.1.1.1", x_request_id=b"mine")
+    sender, fields = told(client, x_forwarded_for=b"10.1.1.1", forwarded=b"for=10.1.1.1")
 
     assert sender == client._replace(is_behind_untrusted_proxy=True)
     assert re.fullmatch(rb"[0-9a-f]{24}", fields.pop(b"X-Request-Id"))
@@ -69,6 +69,15 @@ def test_ipv6_addresses_are_quoted() -> None:
 
     assert fields[b"Forwarded"].startswith(b'for="[2001:db8::1]";')
     assert fields[b"X-Forwarded-For"] == b"2001:db8::1"
+
+
+def test_request_id_of_an_untrusted_client_is_passed_on_but_not_adopted() -> None:
+    client = ClientInfo("192.0.2.1", is_secure=True, port=443)
+
+    forwarded = resolve_forwarding(client, HOST, {b"x-request-id": b"mine"}, PROXIES)
+
+    assert dict(forwarded.fields)[b"X-Request-Id"] == b"mine"
+    assert re.fullmatch("[0-9a-f]{24}", forwarded.request_id)
 
 
 def test_request_ids_are_unique() -> None:

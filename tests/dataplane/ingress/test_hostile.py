@@ -69,7 +69,12 @@ REFUSED = {
     "half an escape": (400, b"GET /a%2 HTTP/1.1\r\nHost: shop.example.org\r\nConnection: close\r\n\r\n"),
     "no path": (400, b"GET admin HTTP/1.1\r\nHost: shop.example.org\r\n\r\n"),
     "a way through": (501, b"CONNECT shop.example.org:22 HTTP/1.1\r\nHost: shop.example.org\r\n\r\n"),
-    "an unknown method": (501, b"HACK / HTTP/1.1\r\nHost: shop.example.org\r\n\r\n"),
+    "a method that is no token": (501, b"HA(K / HTTP/1.1\r\nHost: shop.example.org\r\n\r\n"),
+    "a long method": (501, b"A" * 33 + b" / HTTP/1.1\r\nHost: shop.example.org\r\n\r\n"),
+    "an unknown method with two lengths": (
+        400,
+        HEAD.replace(b"POST", b"BAN") + b"Content-Length: 0\r\nContent-Length: 44\r\n\r\n" + SMUGGLED,
+    ),
     "a method in lower case": (501, b"get / HTTP/1.1\r\nHost: shop.example.org\r\n\r\n"),
     # Unsupported protocols and versions
     "HTTP/0.9": (505, b"GET /\r\n\r\n"),

@@ -102,7 +102,7 @@ async def test_rewrite_matches_a_path_in_any_spelling() -> None:
             await status_at(served, path)
         assert await status_at(served, "/app/%%36%31dmin") == 400
 
-    assert [head.split()[1] for head in web.asked] == [b"/blocked"] * len(paths) + [b"/a%2Fb;c//~"]
+    assert [head.split()[1] for head in web.asked] == [b"/blocked"] * len(paths) + [b"/a%2Fb;c//%7e"]
 
 
 async def test_regex_redirect_matches_a_query_in_any_spelling() -> None:

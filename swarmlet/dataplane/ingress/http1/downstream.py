@@ -2,6 +2,7 @@
 
 - llhttp parses strictly. Duplicate lengths, a length with chunked encoding, folded lines, bare line feeds and the like
   are rejected and close the connection. Heads are always re-serialized, never forwarded verbatim.
+- llhttp knows a fixed list of methods. A request with another one is parsed again under a stand-in.
 - Pipelined requests are queued, and reading from the client pauses in the meantime.
 - A response that precedes the end of its request closes the connection, since the next bytes could be body or request.
 - Timeouts apply to the head, between requests, and to clients that stall while sending or receiving a body.
@@ -13,7 +14,7 @@ from collections import deque
 from http import HTTPStatus
 from typing import Protocol
 
-from httptools import HttpParserError, HttpParserInvalidURLError, HttpParserUpgrade, HttpRequestParser
+from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from swarmlet._util.memory_budget import MemoryAccount
 from swarmlet.cluster.transport.sized_reads import size_reads
@@ -32,7 +33,7 @@ from swarmlet.dataplane.ingress.heads import (
 )
 from swarmlet.dataplane.ingress.http1.connection import Http1Connection, reply_for_parser_error
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
-from swarmlet.dataplane.ingress.requests import HTTP_1_0, build_request_head, closes_connection
+from swarmlet.dataplane.ingress.requests import HTTP_1_0, METHOD, build_request_head, closes_connection
 from swarmlet.dataplane.ingress.targets import encode_non_ascii
 from swarmlet.dataplane.protocol.callers import unmap_ipv4
 from swarmlet.dataplane.proxy.pipe import WRITE_OVERHEAD_BYTES
@@ -41,6 +42,8 @@ PIPELINED_REQUESTS_MAX = 64
 """Maximum number of queued pipelined requests."""
 HTTP2_PREFACE_START = b"PRI "
 """Start of the preface that an HTTP/2 client with prior knowledge sends (RFC 9113, 3.4)."""
+STAND_IN_METHOD = b"POST"
+REQUEST_LINE_BYTES_MAX = limits.TARGET_BYTES_MAX + 64
 STATUS_LINES = {status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus}
 
 
@@ -83,6 +86,14 @@ class Http1Downstream(Http1Connection):
         self.account = account
         self._peer = ClientInfo("", is_secure=False, port=0)
         self._parser = HttpRequestParser(self)
+        self._is_between_requests = True
+        self._request_start = b""
+        """The bytes of the current request up to the read that ends its first line, in case they need a repair.
+
+        It is empty for a request that began within a read, because the parser does not tell where.
+        """
+        self._replaced_method = b""
+        """The client's method, if the parser was given `STAND_IN_METHOD`."""
         self._target = b""
         self._fields: Fields = []
         self._control_headers: ControlHeaders = {}
@@ -113,6 +124,8 @@ class Http1Downstream(Http1Connection):
         """True between the transport's calls of `pause_writing` and `resume_writing`."""
         self._idle_deadline = time.monotonic() + limits.HEAD_TIMEOUT_S
         """The deadline that applies while no request is being answered."""
+        self._linger_deadline = 0.0
+        """Until when the rest of an answered request is discarded, as long as the client keeps sending."""
         self._has_progressed = False
         """True if the client has sent data since the last check for a stall."""
         self._stalled_since = self._idle_deadline
@@ -175,15 +188,24 @@ class Http1Downstream(Http1Connection):
         """Feed received bytes to the parser, which calls the `on_...` methods, and reject an invalid request."""
         self._bytes_since_progress += len(data)
         self._non_body_bytes = len(data)
+        if self._is_between_requests:
+            data = self._request_start + data  # the beginning of an unknown method may have been kept back
+            self._request_start = data
+        elif self._request_start:
+            self._request_start += data
         rest = None
+        refusal = None
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
             rest = data[upgrade.args[0] :]  # the argument is the offset at which the parser stopped
         except HttpParserError as error:
-            was_parsed_again = isinstance(error, HttpParserInvalidURLError) and self._parse_with_encoded_target(data)
-            if not was_parsed_again:
-                self._refuse(reply_for_parser_error(error))
+            refusal = reply_for_parser_error(error)
+        # Within `except`, this error would replace the context by which the next one names its cause.
+        if refusal is not None and not self._repair_request_line():
+            self._refuse(refusal)
+        if self._request_start and (b"\n" in self._request_start or len(self._request_start) > REQUEST_LINE_BYTES_MAX):
+            self._request_start = b""
 
         has_parser_progressed = self._bytes_since_progress == 0  # its callbacks reset the count
         if has_parser_progressed:
@@ -194,21 +216,37 @@ class Http1Downstream(Http1Connection):
         elif self._bytes_since_progress > limits.HEAD_BYTES_MAX:
             self._refuse(IngressGeneratedResponse(431, f"the request headers exceed {limits.HEAD_BYTES_MAX} bytes"))
 
-    def _parse_with_encoded_target(self, data: bytes) -> bool:
-        """Parse a request again with the non-ASCII bytes of its target percent-encoded. Return False if it has none.
+    def _repair_request_line(self) -> bool:
+        """Parse a rejected request again, with a method that the parser knows and a percent-encoded target.
 
-        This works only if `data` begins with the request line.
+        Returns False if that cannot help.
         """
-        line, newline, rest = data.partition(b"\n")
-        is_first_read_of_request = self._bytes_since_progress == len(data)
-        starts_request = is_first_read_of_request and line.startswith(self._parser.get_method() + b" ")
-        if not starts_request or line.isascii() or len(line) > limits.TARGET_BYTES_MAX:
+        request_start = self._request_start.lstrip(b"\r\n")
+        self._request_start = b""
+        line, newline, rest = request_start.partition(b"\n")
+        method, space, target_and_version = line.partition(b" ")
+        if not METHOD.fullmatch(method) or len(line) > REQUEST_LINE_BYTES_MAX:
             return False
-        self._parser = HttpRequestParser(self)
-        self._target = b""
+        if not space and not newline:
+            self._restart_parser()
+            self._request_start = method  # the next read continues it
+            return True
+
+        repaired_line = STAND_IN_METHOD + space + encode_non_ascii(target_and_version)
+        if repaired_line == line:  # this also ends the recursion
+            return False
+        self._restart_parser()
+        self._replaced_method = self._replaced_method or method
         self._bytes_since_progress = 0
-        self._parse(encode_non_ascii(line) + newline + rest)  # the line is ASCII now, so it is not retried again
+        self._parse(repaired_line + newline + rest)
         return True
+
+    def _restart_parser(self) -> None:
+        self._parser = HttpRequestParser(self)
+        self._is_between_requests = True
+        self._target = b""
+        self._fields = []
+        self._control_headers = {}
 
     def _handle_bytes_after_upgrade(self, rest: bytes) -> None:
         """Handle the bytes after an upgrade request (RFC 9110, 7.8).
@@ -226,6 +264,10 @@ class Http1Downstream(Http1Connection):
         elif rest and not self._discards_input:
             self._parse(rest)
 
+    def on_message_begin(self) -> None:
+        """Note that the next bytes continue a request."""
+        self._is_between_requests = False
+
     def on_url(self, url: bytes) -> None:
         """Collect a part of the request target."""
         self._target += url
@@ -242,6 +284,9 @@ class Http1Downstream(Http1Connection):
     def on_headers_complete(self) -> None:
         """Validate the request header section and queue an exchange for it."""
         parser = self._parser
+        method = self._replaced_method or parser.get_method()
+        self._replaced_method = b""
+        self._request_start = b""
         target = self._target
         fields = self._fields
         control_headers = self._control_headers
@@ -262,7 +307,7 @@ class Http1Downstream(Http1Connection):
         self._bytes_since_progress = 0
 
         version = parser.get_http_version()
-        head = build_request_head(parser.get_method(), version, target, fields, control_headers)
+        head = build_request_head(method, version, target, fields, control_headers)
         exchange = HttpExchange(self._context, self, self._peer, head, self.account)
         self.account.charge_later(EXCHANGE_BYTES + FIELD_BYTES * len(fields))
         self._incoming = _PendingRequest(
@@ -284,6 +329,7 @@ class Http1Downstream(Http1Connection):
 
     def on_message_complete(self) -> None:
         """Pass the end of the request and its trailers to its exchange."""
+        self._is_between_requests = True
         # The parser also reports an end after the head of an upgrade request, although its body is still to come.
         if self._needs_synthetic_head or self._incoming is None:
             return
@@ -356,6 +402,7 @@ class Http1Downstream(Http1Connection):
         self._discards_input = True
         self._is_upgrade_pending = False
         self._parser = HttpRequestParser(None)  # the old parser's callbacks would keep this object in a cycle
+        self._request_start = b""
         self._target = b""
         self._bytes_after_upgrade = b""
         self._fields = []
@@ -371,6 +418,7 @@ class Http1Downstream(Http1Connection):
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the connection and its requests hold."""
         size_bytes = super().measure_memory() + len(self._bytes_after_upgrade) + self._bytes_since_progress
+        size_bytes += len(self._request_start)
         # The parser may hold an unfinished header during a head, during a body (as a trailer), or after a refusal.
         if self._target or self._incoming is not None or self._discards_input:
             size_bytes += self._carried_bytes + FIELD_BYTES * len(self._fields)
@@ -512,6 +560,8 @@ class Http1Downstream(Http1Connection):
             return
         self._discards_input = True
         self._idle_deadline = time.monotonic() + limits.LINGER_S
+        if self._incoming is not None:  # the request is valid, and its body is still arriving
+            self._linger_deadline = time.monotonic() + limits.LINGER_S_MAX
         self.resume_reading()
         if self.transport.can_write_eof() and not self.transport.is_closing():
             self.transport.write_eof()
@@ -536,6 +586,9 @@ class Http1Downstream(Http1Connection):
         if pending is not None:
             pending.exchange.tick(now)
             self._check_stall(pending, now)
+        elif self._has_progressed and now < self._linger_deadline and not self._port.is_draining:
+            self._has_progressed = False
+            self._idle_deadline = now + limits.LINGER_S
         elif now > self._idle_deadline:
             has_partial_head = self._bytes_since_progress > 0 and not self._discards_input
             if has_partial_head:

@@ -26,6 +26,8 @@ HEAD_BYTES_MAX = 256 << 10
 HEAD_END = re.compile(rb"\n\r?\n")
 METHODS_WITH_BODY = frozenset({b"POST", b"PUT", b"PATCH"})
 """Methods for which servers expect Content-Length even with an empty body (RFC 9110, 8.6)."""
+REFUSAL_STATUS_MIN = 300
+"""Redirects count too, since a login page is a common answer to an upload."""
 LINGER_S = 2.0
 """How long a half-closed connection to a remote task waits for the task to close its side."""
 
@@ -78,7 +80,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
         lines += [b"%b: %b\r\n" % field for field in head.fields]
         if self._is_chunked:
             lines.append(b"Transfer-Encoding: chunked\r\n")
-        elif head.body_bytes or head.method in METHODS_WITH_BODY:
+        elif head.body_bytes or head.method in METHODS_WITH_BODY or b"content-length" in head.control_headers:
             lines.append(b"Content-Length: %d\r\n" % head.body_bytes)
         if head.expects_continue:
             lines.append(b"Expect: 100-continue\r\n")
@@ -292,7 +294,10 @@ class Http1Upstream(TaskConnection, Http1Connection):
         exchange = self._detach_exchange()
         if exchange is None:
             return
-        if exc is None and self._has_final_head and self._is_ended_by_close:
+        # A task that refuses a body without reading it cannot close without a reset. Otherwise, a reset means that a
+        # response without a length is cut off.
+        has_refused_body = exchange.status >= REFUSAL_STATUS_MIN and exchange.request.body_bytes != 0
+        if (exc is None or has_refused_body) and self._has_final_head and self._is_ended_by_close:
             exchange.end_response([])
             return
         # Only a new connection counts against the task. A task may close a pooled connection at any time.

@@ -17,13 +17,12 @@ from swarmlet.dataplane.ingress.heads import (
     RequestHead,
     ResponseHead,
 )
-from swarmlet.dataplane.ingress.requests import HTTP_1_1, build_request_head
+from swarmlet.dataplane.ingress.requests import HTTP_1_1, METHOD, build_request_head
 from swarmlet.errors import SwarmletError
 
 HeaderBlock = Iterable[tuple[bytes, bytes]]
 
 NAME = re.compile(rb":?[a-z0-9!#$%&'*+.^_`|~-]+")
-METHOD = re.compile(rb"[A-Z_-]{1,32}")
 STATUS = re.compile(rb"(?!101)[1-9][0-9][0-9]")  # HTTP/2 has no 101 Switching Protocols
 LENGTH = re.compile(rb"[0-9]{1,18}")
 CONTROL_CHARACTER = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
@@ -78,7 +77,7 @@ def build_request_block(head: RequestHead) -> Fields:
     """Convert a request header section to an HTTP/2 header block."""
     target = head.path + head.query
     block = [(b":method", head.method), (b":scheme", b"http"), (b":authority", head.authority), (b":path", target)]
-    if head.body_bytes > 0:
+    if head.body_bytes > 0 or b"content-length" in head.control_headers:
         block.append((b"content-length", b"%d" % head.body_bytes))
     if head.expects_continue:
         block.append((b"expect", b"100-continue"))
