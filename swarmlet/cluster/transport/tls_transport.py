@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Any, cast
 
 from swarmlet._util.memory_budget import MemoryAccount
+from swarmlet.cluster.transport.sockets import read_last_input
 
 RECORD_BYTES_MAX = 16 << 10
 RECORD_HEADER_BYTES = 5
@@ -156,7 +157,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End a pending handshake, or tell the protocol."""
+        """End a pending handshake, or deliver the peer's last bytes and tell the protocol."""
+        was_interrupted = exc is not None and self._is_established and not self._is_closing
+        if was_interrupted and (data := read_last_input(self._tcp)):
+            self.data_received(data)
         self._is_closing = True
         self._error = self._error or exc
         self._handshake_ended.set()

@@ -14,7 +14,13 @@ from typing import cast
 
 from swarmlet._util.memory_budget import ALLOWANCE_BYTES, MemoryAccount, MemoryBudget
 from swarmlet.cluster.transport.sized_reads import size_reads
-from swarmlet.cluster.transport.sockets import HasDescriptor, is_connection_lost, measure_silence_s, reset_on_close
+from swarmlet.cluster.transport.sockets import (
+    HasDescriptor,
+    is_connection_lost,
+    measure_silence_s,
+    read_last_input,
+    reset_on_close,
+)
 from swarmlet.cluster.transport.tls_transport import TLS_BYTES
 from swarmlet.dataplane.proxy.sockets import enable_keepalive
 
@@ -180,6 +186,9 @@ class Pipe(WatchedConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         """Close or reset the other side, and notify the owner."""
         other = self._other_transport()
+        # A server that refuses an upload responds and then resets. Its response must be passed on before the reset.
+        if exc is not None and other is not None and (data := read_last_input(self.transport)):
+            self.data_received(data)
         self._other = None
         self.transport = None
         if self._account is not None:
