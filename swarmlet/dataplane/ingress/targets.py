@@ -30,11 +30,12 @@ SLASH = re.compile(rb"[/\\]")
 """Browsers and many services accept both separators (https://url.spec.whatwg.org)."""
 ESCAPED_UNRESERVED = re.compile(rb"(?i)%(2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9A]|5F|7E)")
 """Matches the percent-encoding of a letter, a digit or one of `-._~`, which never need it."""
+ESCAPED_SLASH = re.compile(rb"(?i)%2F")
 PARENT_SEGMENT = re.compile(rb"(?i)/(\.|%2E){2}(/|$)")
 """Matches a segment that is `..` for every service that resolves paths."""
 NORMALIZATIONS = (
     (re.compile(rb";[^/]*"), b""),  # parameters, which Tomcat drops before it decodes
-    (re.compile(rb"(?i)%2F"), b"/"),
+    (ESCAPED_SLASH, b"/"),
     (re.compile(rb"\\"), b"/"),
     (re.compile(rb"(?i)%5C"), b"/"),
     (re.compile(rb"(?i)(;|%3B)[^/]*"), b""),  # parameters, after decoding
@@ -43,6 +44,8 @@ NORMALIZATIONS = (
 )
 """The patterns and replacements of the steps of `normalize_path`. Each service applies some of them."""
 READINGS_MAX = 16
+READINGS_BYTES_MAX = 64 << 10
+"""The size of all readings of a path together, which bounds the CPU time for a long path."""
 NON_ASCII = re.compile(rb"[\x80-\xff]")
 INVALID_IN_TARGET = re.compile(rb"[^!-~]|#")
 """Fragments, which clients must not send, and characters that are invalid in a URI."""
@@ -137,7 +140,7 @@ def list_partial_readings(path: bytes) -> list[bytes]:
     for pattern, replacement in NORMALIZATIONS:
         results = [pattern.sub(replacement, reading) for reading in readings]
         readings = list(dict.fromkeys(readings + results))
-        if len(readings) > READINGS_MAX:
+        if len(readings) > READINGS_MAX or len(readings) * len(path) > READINGS_BYTES_MAX:
             raise IngressGeneratedResponse(400, "the path can be read in too many ways")
     return readings
 
@@ -157,7 +160,7 @@ def decode_unreserved(text: bytes) -> bytes:
 
 def decode_path(path: bytes) -> bytes:
     """Return the most literal reading of a path, in which only `/` separates segments."""
-    return b"/".join(unquote_to_bytes(segment).replace(b"/", b"%2F") for segment in path.split(b"/"))
+    return unquote_to_bytes(ESCAPED_SLASH.sub(b"%252F", path))
 
 
 def protect_needless_escapes(path: bytes) -> bytes:

@@ -98,6 +98,16 @@ async def test_success_without_a_length_is_not_completed_by_a_reset() -> None:
                 await served.ask(request, until=b"\r\n0\r\n\r\n")
 
 
+async def test_refusal_over_h2c_survives_the_reset() -> None:
+    head = http2.headers([(":status", "413")], 1, http2.END_HEADERS)
+    body = http2.frame(http2.DATA, 1, b"quota", http2.END_STREAM)
+    # Without GOAWAY, the ingress may send the next upload on the connection that the service is about to close.
+    farewell = http2.frame(http2.GOAWAY, 0, (1).to_bytes(4) + bytes(4))
+    with a_refusing_service(http2.frame(http2.SETTINGS) + farewell + head + body) as web:
+        async with an_ingress(a_rule(is_http2=True), to=[web]) as served:
+            await assert_refusals_arrive(served, HTTP1)
+
+
 async def test_refusal_over_tls_survives_the_reset(tmp_path: Path) -> None:
     (tmp_path / "web.pem").write_bytes(PEM)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

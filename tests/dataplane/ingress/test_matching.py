@@ -9,7 +9,12 @@ from swarmlet.dataplane.ingress.cpu_budget import StackBudgets
 from swarmlet.dataplane.ingress.matching import RuleIndex
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 from swarmlet.dataplane.ingress.rules import Rule
-from swarmlet.dataplane.ingress.targets import normalize_path, parse_request_target, strip_path_prefix
+from swarmlet.dataplane.ingress.targets import (
+    list_partial_readings,
+    normalize_path,
+    parse_request_target,
+    strip_path_prefix,
+)
 
 RULES = [
     Rule("a.org", "/", None),
@@ -77,6 +82,12 @@ def test_path_with_dot_dot_segments_is_refused(path: bytes) -> None:
     """PHP reads `/admin/a.php/..;/..` as `/admin/a.php`, while Java reads it as `/`."""
     with pytest.raises(IngressGeneratedResponse, match="ambiguous"):
         normalize_path(path)
+
+
+@pytest.mark.parametrize("path", [b"/a;b/c%2Fd/e%5Cf/./g//h", b"/a;b/c%2Fd//e" + b"f" * 16_000], ids=["short", "long"])
+def test_path_with_too_many_readings_is_refused(path: bytes) -> None:
+    with pytest.raises(IngressGeneratedResponse, match="too many ways"):
+        list_partial_readings(path)
 
 
 def test_prefix_stripping_preserves_the_encoding_of_the_rest() -> None:
