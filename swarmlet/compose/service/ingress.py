@@ -475,7 +475,7 @@ class RouteFields(MiddlewareFields):
     certificate or the route has a login.
     """
     response_timeout_s = key(read.duration_at_most(read.duration, TIMEOUT_S_MAX), 60.0, name="timeout")
-    """How long the service may take to start its response, or `0s` for no limit. Default: 60s."""
+    """How long the service may take to start its response, or `0s` for no limit. Default: 60s, and none for `grpc`."""
     middlewares = key(list_reader(read.pattern_reader(MIDDLEWARE_NAME, _NAME_PROBLEM)), ())
     """Names of [shared middlewares](../guides/ingress.md#share-middlewares) to apply."""
     is_sticky = key(read.boolean, False, name="sticky", empty=EmptyRule.ABSENT)
@@ -536,6 +536,9 @@ class RouteFields(MiddlewareFields):
             request_headers=self.headers.request,
             response_headers=self.headers.response,
         )
+        if self.protocol == "grpc" and not self.has_key("timeout"):
+            # A call carries its own deadline, and a stream's response may begin only with its first event.
+            policy = policy.model_copy(update={"response_timeout_s": 0.0})
         for host in self.hosts:
             yield HttpRoute(host=host, path=path, port=self.port or port, policy=policy)
 

@@ -159,6 +159,12 @@ def test_certificate_must_name_secrets_and_the_error_does_not_leak_the_key() -> 
     assert "is not a declared secret" in error.message and "MIGHAgEA" not in error.message
 
 
+def test_grpc_route_has_a_timeout_only_if_it_sets_one() -> None:
+    routes = "{protocol: grpc}", "{protocol: grpc, timeout: 60s}", "{protocol: h2c}"
+
+    assert [policy(route).response_timeout_s for route in routes] == [0, 60, 60]
+
+
 def test_middleware_keys_are_parsed() -> None:
     found = policy(
         "{path: {starts_with: /a/}, protocol: https, timeout: 0s, internal: true, compress: true, middlewares: [sso],"
