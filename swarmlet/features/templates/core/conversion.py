@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from swarmlet.errors import quote_for_message
 from swarmlet.features.templates.core.catalogue import Template, TemplateFormat, TemplateRefused
 from swarmlet.features.templates.core.coolify import Coolify
-from swarmlet.features.templates.core.dialect import Dialect
+from swarmlet.features.templates.core.dialect import Dialect, PathMatch, Route
 from swarmlet.features.templates.core.documents import (
     Section,
     Unquoted,
@@ -22,10 +22,12 @@ from swarmlet.features.templates.core.documents import (
     list_texts,
     load_document,
     read_environment,
+    read_labels,
     wrap_in_list,
 )
 from swarmlet.features.templates.core.dokploy import Dokploy
 from swarmlet.features.templates.core.published_passwords import PublishedPasswords, Text, TextKind
+from swarmlet.features.templates.core.routers import ENABLE_LABEL, add_labelled_routes
 from swarmlet.features.templates.core.storage import Mount, Names, Storage, parse_mount
 from swarmlet.features.templates.core.variables import (
     RANDOM_PREFIX,
@@ -61,7 +63,7 @@ COPIED_KEYS = frozenset({
 """The keys of a service in which only variables are replaced."""
 CONVERTED_KEYS = frozenset({"configs", "deploy", "env_file", "environment", "networks", "ports", "secrets", "volumes"})
 OMITTED_KEYS = frozenset({"annotations", "external_links", "labels", "x-swarmlet"})
-"""Keys that could claim host names, or reach other stacks or the engine. Templates work without them."""
+"""Keys that could claim host names, or reach other stacks or the engine. `routers` reads routes from the labels."""
 DEPLOY_KEYS = ("mode", "replicas", "resources", "restart_policy")
 TOP_LEVEL_KEYS = frozenset({"configs", "name", "networks", "secrets", "services", "version", "volumes"})
 
@@ -113,6 +115,8 @@ class _Conversion:
             self._dialect = Coolify(template.compose, self._services, self._variables)
         else:
             self._dialect = Dokploy(template.manifest, self._variables)
+        labels = {name: self._read_traefik_labels(name, service) for name, service in self._services.items()}
+        self._routing = add_labelled_routes(self._dialect.routes, labels, self._variables.hosts.values())
 
         self._mounts: dict[str, list[Mount]] = {}
         all_mounts = []
@@ -151,7 +155,7 @@ class _Conversion:
             settings=list(self._variables.settings.values()),
             uses=self._list_uses(services),
             urls=urls,
-            hosts={route.host for route in self._dialect.routes},
+            hosts={route.host for route in self._routing.routes},
             global_names={f"{stack}_{name}" for name in (*self._storage.volumes, *self._networks, "default")},
             notes=self._describe_default_login() + password_notes + self._list_conversion_notes(services),
         )
@@ -248,6 +252,14 @@ class _Conversion:
         reference = re.fullmatch(r"\$\{?(\w+)\}?", text)
         return reference is not None and self._dialect.look_up(reference[1]) is None
 
+    def _read_traefik_labels(self, name: str, service: Section) -> dict[str, str]:
+        """Return a service's labels for HTTP routes as literal texts. A stored variable appears as its name."""
+        labels = {}
+        for key, text in self._dialect.adapt_labels(name, read_labels(service, name)).items():
+            if key == ENABLE_LABEL or key.startswith("traefik.http."):
+                labels[key] = substitute(self._variables.interpolate(text, self._dialect.look_up), {})
+        return labels
+
     def _read_mounts(self, name: str, service: Section) -> list[Mount]:
         """Return a service's mounts with literal paths, so that no later value can change what is mounted."""
         values = self._variables.values
@@ -315,7 +327,7 @@ class _Conversion:
                 exposed_ports.append(port.get("target"))
             else:
                 # Beside a route, a port is for another protocol, or is held as a way past that route.
-                is_the_login_page = self._has_default_login and not self._dialect.routes
+                is_the_login_page = self._has_default_login and not self._routing.routes
                 published_ports.append(_bind_to_loopback(port) if is_the_login_page else port)
         return published_ports, exposed_ports
 
@@ -340,27 +352,42 @@ class _Conversion:
     def _add_routes(self, services: dict[str, Section]) -> list[str]:
         """Give the services their routes, and return the URLs."""
         routes_by_service: dict[str, list[Value]] = {}
-        urls = []
-        for route in self._dialect.routes:
+        urls: list[str] = []
+        scopes: set[tuple[str, bool]] = set()
+        for route in self._routing.routes:
             if route.service not in services:
                 raise TemplateRefused(f"it has a route to {quote_for_message(route.service)}, which is no service")
             url = f"https://{route.host}{route.path}"
-            if url in urls:
+            # An exact path and a prefix may have the same URL.
+            scope = (url, route.match is PathMatch.EXACT)
+            if scope in scopes:
                 continue
-            urls.append(url)
-            options: Section = {
-                "host": route.host,
-                "port": Unquoted(route.port) if re.fullmatch("[0-9]+", route.port) else escape(route.port),
-                "path": escape(route.path),
-                "strip_path": Unquoted("true") if route.strips_path else None,
-                "internal": Unquoted("true") if self._has_default_login else None,
-            }
-            used_options: Section = {key: value for key, value in options.items() if value}
-            routes_by_service.setdefault(route.service, []).append(used_options)
+            scopes.add(scope)
+            if url not in urls and not route.is_denied:
+                urls.append(url)
+            routes_by_service.setdefault(route.service, []).append(self._convert_route(route))
         for name, routes in routes_by_service.items():
             extension = expect_mapping(services[name].get("x-swarmlet"), name)
             services[name]["x-swarmlet"] = extension | {"ingress": routes}
         return urls
+
+    def _convert_route(self, route: Route) -> Section:
+        path = escape(route.path)
+        options: Section = {
+            "host": route.host,
+            "port": Unquoted(route.port) if re.fullmatch("[0-9]+", route.port) else escape(route.port),
+            "path": {route.match.value: path} if path and route.match is not PathMatch.SEGMENTS else path,
+            "protocol": "h2c" if route.is_http2 else None,
+            "timeout": "0s",  # Traefik, for which both formats are written, has none
+        }
+        flags = {
+            "strip_path": route.strips_path,
+            "compress": route.compresses,
+            "internal": self._has_default_login,
+            "deny": route.is_denied,
+        }
+        options |= {key: Unquoted("true") for key, is_set in flags.items() if is_set}
+        return {key: value for key, value in options.items() if value}
 
     def _list_uses(self, services: dict[str, Section]) -> dict[str, list[str]]:
         uses: dict[str, list[str]] = {name: [] for name in self._variables.values if name.startswith(RANDOM_PREFIX)}
@@ -386,7 +413,7 @@ class _Conversion:
         ]
 
         programs = {name: _name_program(service) for name, service in services.items()}
-        public_services = {route.service for route in self._dialect.routes}
+        public_services = {route.service for route in self._routing.routes}
         public_services.update(name for name, service in services.items() if "ports" in service)
         published = PublishedPasswords(self._variables, programs, public_services)
         published.replace([*variables.values(), *commands, *files])
@@ -411,7 +438,7 @@ class _Conversion:
     def _describe_default_login(self) -> list[str]:
         if not self._has_default_login:
             return []
-        if self._dialect.routes:
+        if self._routing.routes:
             limit = "its routes admit only private networks"
             restriction = "'internal: true'"
         else:
@@ -424,18 +451,23 @@ class _Conversion:
 
     def _list_conversion_notes(self, services: dict[str, Section]) -> list[str]:
         """Return the sentences about the parts of the template that are left out, or may not work."""
-        routed_hosts = {route.host for route in self._dialect.routes}
+        routed_hosts = {route.host for route in self._routing.routes}
         texts = list_texts([*services.values(), *self._storage.contents.values()])
         used_hosts = set(re.findall(r"[a-z0-9.-]+", " ".join(texts))).intersection(self._variables.hosts.values())
         optional_services = {name for name, service in services.items() if service.get("profiles")}
         portless_services = set[str]()
-        for route in self._dialect.routes:
+        for route in self._routing.routes:
             if not route.port and services[route.service].keys().isdisjoint(("expose", "ports")):
                 portless_services.add(route.service)
         storage = self._storage
+        routing = self._routing
+        closed_routes = {route.host + (route.path or "/") for route in routing.routes if route.is_denied}
 
         names_by_sentence = {
             "These keys of the template are left out": self._omitted_keys,
+            "These routers in its labels are left out": routing.omitted_routers,
+            "Its labels have further settings for these routes, which are left out": routing.simplified_routes,
+            "Its labels may restrict these routes, so they have 'deny: true' until you replace it": closed_routes,
             "These services have a profile, so are neither deployed nor checked against the policy": optional_services,
             "The template uses these host names, but has no route for them": used_hosts - routed_hosts,
             "The template names no port for these services, so their routes go to port 80": portless_services,
@@ -443,7 +475,7 @@ class _Conversion:
             "These files are empty, and the application cannot write them": storage.empty_files,
         }
         notes = [f"{sentence}: {', '.join(sorted(names))}." for sentence, names in names_by_sentence.items() if names]
-        if not self._dialect.routes:
+        if not self._routing.routes:
             notes.append("The template has no route.")
         return notes
 

@@ -1,6 +1,6 @@
 """Coolify's format: variables whose names ask for random values and routes, and files inside of mounts.
 
-Source: `serviceParser` and `generateEnvValue` in https://github.com/coollabsio/coolify, `bootstrap/helpers/`.
+Source: `serviceParser`, `generateEnvValue` and `fqdnLabelsForTraefik` in https://github.com/coollabsio/coolify.
 It differs in two ways, where Coolify's result cannot work. A name like `SERVICE_PASSWORD_MY_DB` gets a password instead
 of nothing. `SERVICE_URL_APP_3000` has no `:3000`, since only the ingress is reachable under that host name.
 """
@@ -25,6 +25,8 @@ _RANDOM = re.compile(
 )
 _ADDRESS = re.compile(r"SERVICE_(?P<kind>URL|FQDN)_(?P<name>.+?)(_(?P<port>\d{1,5}))?")
 _REFERENCE = re.compile(r"\$\{?([A-Za-z_]\w*)", re.ASCII)
+_MIDDLEWARE_LABEL = re.compile(r"traefik\.http\.middlewares\.([^.]+)")
+_IMAGE_THAT_KEEPS_PATH = re.compile("appwrite|ghost|rybbit")
 _PROBED_PORT = re.compile(r"(?:localhost|127\.0\.0\.1|0\.0\.0\.0):(\d{1,5})")
 
 
@@ -68,6 +70,19 @@ class Coolify(Dialect):
             if name in self._defaults or _is_magic(name):
                 adapted.setdefault(name, None)
         return adapted
+
+    @override
+    def adapt_labels(self, service: str, labels: dict[str, str]) -> dict[str, str]:
+        # Coolify adds each middleware that a service defines or lists to all of that service's routes.
+        middlewares = [match[1] for match in map(_MIDDLEWARE_LABEL.match, labels) if match]
+        middlewares += filter(None, labels.get("coolify.traefik.middlewares", "").split(","))
+        adapted = dict(labels)
+        for number, route in enumerate(self.routes):
+            if middlewares and route.service == service:
+                router = f"traefik.http.routers.coolify-{number}"
+                adapted[f"{router}.rule"] = f"Host(`{route.host}`) && PathPrefix(`{route.path or '/'}`)"
+                adapted[f"{router}.middlewares"] = ",".join(dict.fromkeys(middlewares))
+        return {name: escape(text) for name, text in adapted.items()}  # it does not interpolate labels
 
     def _compute(self, name: str) -> str | None:
         if random := _RANDOM.fullmatch(name):
@@ -148,9 +163,10 @@ class Coolify(Dialect):
             host = self._variables.assign_host(name, name)
             if any((route.host, route.path) == (host, path) and route.port != port for route in self.routes):
                 host = self._variables.assign_host(f"{name}_{port}", f"{name}-{port}")
-            # Coolify removes the path before forwarding, and has this one exception.
-            strips_path = bool(path) and "appwrite" not in str(self._services[service].get("image"))
-            self.routes.append(Route(service, host, port, path, strips_path))
+            # Coolify removes the path before forwarding, except for a few applications. It also compresses responses.
+            image = str(self._services[service].get("image"))
+            strips_path = bool(path) and not _IMAGE_THAT_KEEPS_PATH.search(image)
+            self.routes.append(Route(service, host, port, path, strips_path, compresses=True))
             self._locations.setdefault((name, ""), host + escape(path))
             self._locations.setdefault((name, port), host + escape(path))
 

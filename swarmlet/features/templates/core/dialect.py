@@ -1,7 +1,17 @@
 """What the conversion needs to know about a template's format."""
 
 from abc import ABC, abstractmethod
+from enum import Enum
 from typing import NamedTuple
+
+
+class PathMatch(Enum):
+    """How a route's path is compared with a request's. A value is the key in the long syntax of `path`."""
+
+    SEGMENTS = ""
+    STRING_PREFIX = "starts_with"
+    """Traefik's `PathPrefix`, which may end within a segment."""
+    EXACT = "exact"
 
 
 class Route(NamedTuple):
@@ -13,6 +23,10 @@ class Route(NamedTuple):
     """Empty if the template does not name it."""
     path: str
     strips_path: bool
+    match: PathMatch = PathMatch.STRING_PREFIX
+    compresses: bool = False
+    is_http2: bool = False
+    is_denied: bool = False
 
 
 class Dialect(ABC):
@@ -25,6 +39,10 @@ class Dialect(ABC):
     @abstractmethod
     def look_up(self, name: str) -> str | None:
         """Return a variable's value, or None if it is unset."""
+
+    @abstractmethod
+    def adapt_labels(self, service: str, labels: dict[str, str]) -> dict[str, str]:
+        """Return a service's labels as plain Compose would have to say them, before any interpolation."""
 
     @abstractmethod
     def list_env_file(self) -> list[str]:

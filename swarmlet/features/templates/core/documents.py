@@ -65,6 +65,12 @@ def read_environment(service: Section, place: str) -> dict[str, str | None]:
     return environment
 
 
+def read_labels(service: Section, place: str) -> dict[str, str]:
+    """Return a service's labels from either syntax, with lowercase names. A label without a value is empty."""
+    labels = read_environment({"environment": service.get("labels")}, place)
+    return {name.lower(): text or "" for name, text in labels.items()}
+
+
 def list_texts(value: Value) -> list[str]:
     """Return all scalars in a value."""
     if isinstance(value, str):

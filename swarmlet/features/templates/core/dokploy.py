@@ -18,7 +18,7 @@ from typing_extensions import override
 from swarmlet.errors import quote_for_message
 from swarmlet.features.templates.core import generators
 from swarmlet.features.templates.core.catalogue import TemplateRefused
-from swarmlet.features.templates.core.dialect import Dialect, Route
+from swarmlet.features.templates.core.dialect import Dialect, PathMatch, Route
 from swarmlet.features.templates.core.documents import Section, Value, expect_mapping, expect_text, wrap_in_list
 from swarmlet.features.templates.core.variables import Variables, escape, list_references, substitute
 from swarmlet.model.template_passwords import is_own_password
@@ -66,6 +66,10 @@ class Dokploy(Dialect):
     def adapt_environment(self, environment: dict[str, str | None], scripts: str) -> dict[str, str | None]:
         return environment
 
+    @override
+    def adapt_labels(self, service: str, labels: dict[str, str]) -> dict[str, str]:
+        return labels
+
     def _assign_host(self, domain: Section) -> str:
         """Return a route's host. It is always the user's domain or below it, whatever the template names."""
         service = expect_text(domain["serviceName"], "serviceName")
@@ -81,8 +85,10 @@ class Dokploy(Dialect):
 
     def _read_route(self, domain: Section, host: str) -> Route:
         service = expect_text(domain["serviceName"], "serviceName")
-        path = self._read_literal(domain, "path").rstrip("/")
-        return Route(service, host, self._read_literal(domain, "port"), path, domain.get("stripPath") == "true")
+        path = self._read_literal(domain, "path")
+        match = PathMatch.SEGMENTS if path.endswith("/") else PathMatch.STRING_PREFIX
+        port = self._read_literal(domain, "port")
+        return Route(service, host, port, path.rstrip("/"), domain.get("stripPath") == "true", match)
 
     def _read_literal(self, section: Section, key: str) -> str:
         text = self._expand(expect_text(section.get(key), key), key, escape)
