@@ -265,6 +265,24 @@ def test_relative_directories_become_volumes_that_nest_as_before() -> None:
     assert [mount.source for mount in services["db"].template.mounts] == ["app_data-db"]
 
 
+@pytest.mark.parametrize(
+    ("mount", "source"),
+    [
+        ("/root/backups:/data", "app_backups"),
+        ("/home/ubuntu/notes/data:/data", "app_notes-data"),
+        ("/root:/data", "/root"),
+        ("/root/.docker:/data:ro", "/root/.docker"),
+        ("${MEDIA}:/data", "/home/me/media"),
+    ],
+)
+def test_a_data_directory_in_the_home_of_the_templates_author_becomes_a_volume(mount: str, source: str) -> None:
+    given = {"MEDIA": "/home/me/media"} if "MEDIA" in mount else {}
+
+    project = convert(a_coolify_template(a_service(f"volumes: ['{mount}']")), given)
+
+    assert [mount.source for mount in parse(project).services["web"].template.mounts] == [source]
+
+
 def test_replicas_share_their_volumes_as_under_docker() -> None:
     project = convert(a_dokploy_template(a_service("volumes: ['cache:/cache'], deploy: {replicas: 3}")))
 

@@ -28,7 +28,7 @@ from swarmlet.features.templates.core.documents import (
 from swarmlet.features.templates.core.dokploy import Dokploy
 from swarmlet.features.templates.core.published_passwords import PublishedPasswords, Text, TextKind
 from swarmlet.features.templates.core.routers import ENABLE_LABEL, add_labelled_routes
-from swarmlet.features.templates.core.storage import Mount, Names, Storage, parse_mount
+from swarmlet.features.templates.core.storage import Mount, Names, Storage, parse_mount, shorten_home_directory
 from swarmlet.features.templates.core.variables import (
     RANDOM_PREFIX,
     VALUE_PREFIX,
@@ -280,7 +280,8 @@ class _Conversion:
                 literal: Value = {key: substitute(str(text), values) for key, text in interpolated.items() if text}
             else:
                 literal = substitute(expect_text(interpolated, f"a mount of {name}"), values)
-            mounts.append(parse_mount(literal, f"a mount of {name}"))
+            mount = parse_mount(literal, f"a mount of {name}")
+            mounts.append(mount if references else shorten_home_directory(mount))  # a setting is the user's own path
         return mounts
 
     def _require_plain_volumes(self) -> None:

@@ -59,6 +59,13 @@ def parse_mount(item: Value, place: str) -> Mount:
     return Mount(source, target, "ro" in options.split(","), is_path="/" in source or source.startswith((".", "~")))
 
 
+def shorten_home_directory(mount: Mount) -> Mount:
+    """Return a writable mount below a home directory as one below `~`, since the agent cannot create it there."""
+    if mount.is_read_only:
+        return mount
+    return mount._replace(source=re.sub(r"^/(root|home/[^/]+)/(?=[^/])", "~/", mount.source))
+
+
 class Storage:
     """The volumes, configs and files of one conversion. Its methods raise `TemplateRefused`."""
 
