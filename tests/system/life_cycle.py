@@ -80,7 +80,7 @@ class Application:
         self.add("saved")
         notes = self.list_notes()
 
-        view = json.loads(self.stack.cli("backup", self.stack.name, "-o", "json").stdout)
+        view = json.loads(self.stack.cli("backup", self.stack.name, "--test", "-o", "json").stdout)
 
         ((name, backup),) = view["sets"][-1]["backups"].items()
         assert (backup["method"], view["state"], view["last_test"]["has_started_services"]) == (method, "ok", True)
