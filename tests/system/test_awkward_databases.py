@@ -14,7 +14,7 @@ from lab.volumes import volume_cluster
 from tests.system.databases import Stack, a_stack, image_store
 from tests.system.life_cycle import PASSWORD, SECRET, Application
 
-pytestmark = [pytest.mark.full, pytest.mark.parts(2)]
+pytestmark = [pytest.mark.full, pytest.mark.parts(3)]
 NUMERIC_USER = "4242:4242"
 TABLE = "CREATE TABLE notes (id serial, note text)"
 ADD = "INSERT INTO notes (note) VALUES ('NOTE')"
