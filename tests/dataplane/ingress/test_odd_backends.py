@@ -25,6 +25,8 @@ SLOPPY = {
     "the same length twice": STATUS + b"X-A: b c\r\nContent-Length: 2\r\ncontent-length: 2\r\n\r\nok",
     "a length and chunks": STATUS
     + b"X-A: b c\r\nContent-Length: 9\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n",
+    "chunked twice": STATUS
+    + b"X-A: b c\r\nTransfer-Encoding: chunked\r\ntransfer-encoding: Chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n",
     "a space before the colon": STATUS + b"X-A : b c\r\nContent-Length : 2\r\n\r\nok",
     "after interim responses": b"HTTP/1.1 103 A\r\n\r\nHTTP/1.1 103 B\n\n"
     + STATUS
@@ -57,6 +59,20 @@ async def test_ambiguous_response_is_refused_with_the_reason(lines: bytes) -> No
         answer = await served.ask(a_request("/", "GET", HOST, CLOSE))
 
     assert answer.startswith(b"HTTP/1.1 502 ") and b"shop.web sent an invalid HTTP response: " in answer
+
+
+@pytest.mark.parametrize(
+    ("response", "reason"),
+    [
+        (STATUS + b"Transfer-Encoding: gzip\r\nTransfer-Encoding: chunked\r\n\r\n", b"unsupported transfer encoding"),
+        (b"HTTP/1.1 101 A\r\nConnection: Upgrade\r\nUpgrade: a\r\n\r\n", b"unrequested protocol upgrade"),
+    ],
+)
+async def test_response_that_no_repair_helps_is_refused_with_its_own_reason(response: bytes, reason: bytes) -> None:
+    async with a_service(response) as web, an_ingress(to=[web.address]) as served:
+        answer = await served.ask(a_request("/", "GET", HOST, CLOSE))
+
+    assert answer.startswith(b"HTTP/1.1 502 ") and reason in answer
 
 
 async def logs_in_connections(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -154,26 +154,29 @@ class Http1Upstream(TaskConnection, Http1Connection):
                 self._feed(exchange, data)
         except HttpParserError as error:
             problem = reply_for_parser_error(error).reason  # also logs unexpected exceptions
-            is_first_head_error = not self._has_final_head and not self._is_lenient
-            is_repairable = is_first_head_error and self._unparsed_head.startswith(b"HTTP/1.")
-            if self._is_response_complete:
-                self._is_reusable = False  # only extra data after a valid response was rejected
-            elif is_repairable:
-                # The strict parser has rejected a head. Start again, and repair the faults that other proxies tolerate.
-                self._is_lenient = True
-                self._parser = HttpResponseParser(self)
-                self._fields = []
-                self._control_headers = {}
-                # The bytes are still in `_unparsed_head`. Setting `_is_lenient` limits this recursion to one level.
-                self._parse(exchange, b"")
-            else:
-                if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
-                    problem = str(error.__context__)
-                self._fail(exchange, problem)
+            if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
+                problem = str(error.__context__)
         else:
             # The callbacks reset this count after each head and body chunk, so only unfinished headers add up.
             if self._bytes_since_progress > HEAD_BYTES_MAX:
                 self._fail(exchange, f"its headers exceed {HEAD_BYTES_MAX} bytes")
+            return
+
+        # Within `except`, the first error would replace the context by which a second one names its cause.
+        is_first_head_error = not self._has_final_head and not self._is_lenient
+        is_repairable = is_first_head_error and self._unparsed_head.startswith(b"HTTP/1.")
+        if self._is_response_complete:
+            self._is_reusable = False  # only extra data after a valid response was rejected
+        elif is_repairable:
+            # The strict parser has rejected a head. Start again, and repair the faults that other proxies tolerate.
+            self._is_lenient = True
+            self._parser = HttpResponseParser(self)
+            self._fields = []
+            self._control_headers = {}
+            # The bytes are still in `_unparsed_head`. Setting `_is_lenient` limits this recursion to one level.
+            self._parse(exchange, b"")
+        else:
+            self._fail(exchange, problem)
 
     def _feed(self, exchange: HttpExchange, data: bytes) -> None:
         """Feed bytes to the parser. Bytes after a 101 response are passed to the exchange unparsed."""
@@ -312,6 +315,7 @@ def repair_response_head(head: bytes) -> bytes:
     """Mend the faults that other proxies tolerate in a response head, which is given without its empty line.
 
     These are bare line feeds, folded lines, spaces before a colon, and redundant lengths (RFC 9112, 2.2, 5 and 6.3).
+    A repeated `Transfer-Encoding: chunked` is a gateway's copy of the header, as no body is chunked twice (6.1).
     The strict parser still checks the result.
     """
     unfolded_head = re.sub(rb"\r?\n[ \t]+", b" ", head)
@@ -324,7 +328,9 @@ def repair_response_head(head: bytes) -> bytes:
         name = padded_name.rstrip(b" \t")
         value = padded_value.strip(b" \t\r")
         if name.lower() == b"transfer-encoding":
-            is_chunked = True
+            if is_chunked and value.lower() == b"chunked":
+                continue
+            is_chunked = value.lower() == b"chunked"
         if name.lower() == b"content-length":
             lengths.add(value)
         else:
