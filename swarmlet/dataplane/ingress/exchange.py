@@ -6,6 +6,7 @@
   retried on another task. Any request is retried if no connection could be made.
 - A task that responds to nothing until a request times out or is abandoned is avoided for a while. After a timeout, a
   safe request is retried once on another task.
+- A client that expects a 100 response gets it from the ingress if its task sends none in time.
 - After a 101 response, raw bytes are relayed until both sides have closed.
 """
 
@@ -48,6 +49,9 @@ ATTEMPTS_MAX = 3
 """Attempts per request, so that a request that crashes tasks cannot crash all of them."""
 CLIENT_CLOSED_STATUS = 499
 """nginx's status, for metrics and logs, for a client that disconnected before the response."""
+CONTINUE = 100
+CONTINUE_AFTER_S = 1.0
+"""How long a task has to answer `Expect: 100-continue`, as in Traefik. Some ignore it, and some clients never go on."""
 SWITCHING_PROTOCOLS = 101
 FINAL_STATUS_MIN = 200
 NEVER = float("inf")
@@ -176,9 +180,11 @@ class HttpExchange:
         "_compressor",
         "_connecting",
         "_context",
+        "_continue_deadline",
         "_dispatcher",
         "_downstream",
         "_has_sent_body",
+        "_has_sent_continue",
         "_head_bytes",
         "_is_request_complete",
         "_peer",
@@ -258,6 +264,8 @@ class HttpExchange:
         """Time until the response started."""
         self.started_at = time.monotonic()
         self._response_deadline = NEVER
+        self._continue_deadline = NEVER
+        self._has_sent_continue = False
         self._sent_at = NEVER
         """When the complete request was sent to the task."""
         self._compressor: Compressor | None = None
@@ -411,7 +419,13 @@ class HttpExchange:
         self._downstream = _NO_CLIENT
 
     def tick(self, now: float) -> None:
-        """Retry the request or respond with 504 if the response deadline has passed. Call about once a second."""
+        """Send an overdue 100 response, and retry or fail a request that has timed out. Call about once a second."""
+        if now > self._continue_deadline:
+            self._continue_deadline = NEVER
+            is_client_waiting = not self._request_body_bytes and not self._is_request_complete
+            if is_client_waiting and self.status < FINAL_STATUS_MIN:
+                self._send_continue(ResponseHead(CONTINUE, []))
+                self._downstream.flush()
         if now <= self._response_deadline or self.rule is None:
             return
 
@@ -434,6 +448,12 @@ class HttpExchange:
         reason = RESPONSE_TIMED_OUT.format(service=self.service, limit=f"{self.rule.rule.response_timeout_s:g}")
         self.send_local_reply(IngressGeneratedResponse(504, reason))
 
+    def _send_continue(self, head: ResponseHead) -> None:
+        """Tell the client to send its body, at most once. Some clients take a second 100 for the final response."""
+        if not self._has_sent_continue:
+            self._has_sent_continue = True
+            self._downstream.respond(head)
+
     def _avoid_silent_task(self, now: float, wait_s: float) -> bool:
         """Penalize the task if it has had this request for `wait_s` and has responded to no request meanwhile.
 
@@ -449,6 +469,9 @@ class HttpExchange:
     def on_response_head(self, head: ResponseHead) -> None:
         """Forward a response header section to the client, applying the rule's header edits."""
         self.status = head.status
+        if head.status == CONTINUE:
+            self._send_continue(head)
+            return
         head.date = head.date or http_date()
         if head.is_final:
             now = time.monotonic()
@@ -605,6 +628,8 @@ class HttpExchange:
         if self._is_request_complete:
             self._end_upstream_request(upstream)
         else:
+            if self.request.expects_continue:
+                self._continue_deadline = time.monotonic() + CONTINUE_AFTER_S
             upstream.flush()
 
     def _end_upstream_request(self, upstream: Upstream) -> None:

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from swarmlet.dataplane.ingress import exchange
+from tests.dataplane.ingress import http2_client as http2
 from tests.dataplane.ingress.ingress_builders import (
     HOST,
     OK,
@@ -149,3 +150,31 @@ async def test_headers_that_proxies_assert_pass_only_from_trusted_proxies(truste
         await served.ask(a_request("/", "GET", HOST, CLOSE, "X_Forwarded_Uri: forged", *fields))
 
     assert web.asked[0].count(b"forged") == (len(names) if trusted else 0)
+
+
+EXPECTING = a_request("/", "PUT", HOST, "Content-Length: 4", "Expect: 100-continue", CLOSE)
+CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
+
+
+@pytest.mark.parametrize("late_interim", [b"", CONTINUE])
+async def test_client_is_told_once_to_continue_if_the_task_ignores_its_expectation(late_interim: bytes) -> None:
+    async with a_service(late_interim + OK) as web, an_ingress(to=[web.address]) as served, asyncio.timeout(DEADLINE_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        writer.write(EXPECTING)
+        assert await reader.readuntil(b"\r\n\r\n") == CONTINUE
+        writer.write(b"body")
+        answer = await reader.read(-1)
+        writer.close()
+
+    assert answer.startswith(STATUS) and web.asked[0].endswith(b"body")
+
+
+async def test_http2_client_is_told_to_continue_if_the_task_ignores_its_expectation() -> None:
+    block = http2.a_header_block(("content-length", "4"), ("expect", "100-continue"), method="PUT")
+    async with a_service() as web, an_ingress(to=[web.address]) as served, http2.a_client(served) as client:
+        client.send(http2.headers(block, flags=http2.END_HEADERS))
+        await client.until(lambda: client.answers[1].fields)
+        assert client.answers[1].fields == {":status": "100"}
+        client.send(http2.frame(http2.DATA, 1, b"body", http2.END_STREAM))
+
+        assert (await client.answer()).body == b"ok"
