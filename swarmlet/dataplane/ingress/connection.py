@@ -38,6 +38,9 @@ class ConnectionPool(Protocol):
     def report_failure(self, upstream: "TaskConnection") -> None:
         """Record that a task closed a new connection without responding."""
 
+    def report_unannounced_close(self, upstream: "TaskConnection") -> None:
+        """Record that a task closed a connection that its last response had kept alive."""
+
     def report_invalid_response(self, upstream: "TaskConnection", problem: str) -> None:
         """Record that a task's response could not be parsed."""
 

@@ -3,8 +3,10 @@
 - The load balancer selects a task by in-flight requests, unless a sticky session cookie names one. An idle connection
   to that task is used immediately.
 - A task may close an idle connection just as a request is sent. Most servers wait at least five seconds, so idle
-  connections expire sooner. Non-idempotent requests only use connections that were busy very recently and have no
-  pending EOF in the kernel.
+  connections expire sooner. Requests that cannot be retried only use connections that were busy very recently and have
+  no pending EOF in the kernel.
+- Some servers, such as uWSGI, close after every response without announcing it. Once a task has done so, those requests
+  get new connections, until it leaves an idle one open.
 - A connection that has carried NTLM or Negotiate credentials is reused only by the same client connection.
 """
 
@@ -72,6 +74,8 @@ class UpstreamPool:
         """Idle connections by endpoint and protocol, most recently used last."""
         self._idle_authenticated: dict[Downstream | None, TaskConnection] = {}
         """Idle connections with an NTLM or Negotiate login, by the client connection that may reuse them."""
+        self._early_closers: set[EndpointLoad] = set()
+        """The endpoints whose connections are unsafe to reuse even right after a response."""
         self._passthrough_relay: ProxyListener | None = None
         self._next_warning_at = 0.0
 
@@ -112,15 +116,17 @@ class UpstreamPool:
         if self._passthrough_relay is not None:
             self._passthrough_relay.update(route)
         self._close_authenticated(lambda connection: connection.load not in self._endpoints.balancer)
+        self._early_closers = {load for load in self._early_closers if load in self._endpoints.balancer}
         for key in [(load, kind) for load, kind in self._idle if load not in self._endpoints.balancer]:
             for connection in self._idle.pop(key):
                 connection.close()
 
     def tick(self, now: float) -> None:
         """Close expired idle connections. Call about once a second."""
-        for idle_connections in self._idle.values():
+        for (load, _), idle_connections in self._idle.items():
             while idle_connections and idle_connections[0].idle_since + POOL_IDLE_TIMEOUT_S < now:
                 idle_connections.pop(0).close()
+                self._early_closers.discard(load)
         self._close_authenticated(lambda connection: connection.idle_since + POOL_IDLE_TIMEOUT_S < now)
 
     def _close_authenticated(self, is_obsolete: Callable[[TaskConnection], bool]) -> None:
@@ -175,9 +181,11 @@ class UpstreamPool:
 
     def _take_idle(self, load: EndpointLoad, exchange: HttpExchange, now: float) -> TaskConnection | None:
         """Remove and return the most recently used idle connection that suits the request, if there is one."""
-        # A task may close an idle connection just as a request is sent. A non-idempotent request cannot be retried
-        # then, so it uses only connections that were busy very recently.
-        is_repeatable = exchange.request.method in IDEMPOTENT_METHODS
+        # A task may close an idle connection just as a request is sent. A request that is not idempotent or has a body
+        # cannot be retried then, so it uses only connections that were busy very recently.
+        is_repeatable = exchange.request.method in IDEMPOTENT_METHODS and exchange.request.body_bytes == 0
+        if not is_repeatable and load in self._early_closers:
+            return None
         limit_s = POOL_IDLE_TIMEOUT_S if is_repeatable else NON_IDEMPOTENT_IDLE_MAX_S
         idle = self._idle.get((load, _connection_class(exchange)), [])
 
@@ -280,6 +288,12 @@ class UpstreamPool:
     def report_failure(self, upstream: TaskConnection) -> None:
         """Penalize a task that closed a new connection without responding. Failing fast must not attract traffic."""
         self._endpoints.balancer.penalize(upstream.load, asyncio.get_running_loop().time())
+
+    def report_unannounced_close(self, upstream: TaskConnection) -> None:
+        """Remember a task that closed a connection while any request could still have been sent on it."""
+        idle_s = asyncio.get_running_loop().time() - upstream.idle_since
+        if idle_s <= NON_IDEMPOTENT_IDLE_MAX_S and upstream.load in self._endpoints.balancer:
+            self._early_closers.add(upstream.load)
 
     def report_invalid_response(self, upstream: TaskConnection, problem: str) -> None:
         """Log that a task's response could not be parsed, unless that was logged recently."""

@@ -294,6 +294,10 @@ class Http1Upstream(TaskConnection, Http1Connection):
         """Finish a response that is delimited by close, or report the failure to the exchange."""
         super().connection_lost(exc)
         self._parser = HttpResponseParser(None)  # the old parser's callbacks would keep this object in a cycle
+        is_closed_by_task = (self._has_received_eof or exc is not None) and not self._has_sent_eof
+        was_ever_pooled = self.idle_since != 0
+        if is_closed_by_task and was_ever_pooled and self._is_reusable:
+            self._pool.report_unannounced_close(self)
         exchange = self._detach_exchange()
         if exchange is None:
             return
@@ -304,7 +308,6 @@ class Http1Upstream(TaskConnection, Http1Connection):
             exchange.end_response([])
             return
         # Only a new connection counts against the task. A task may close a pooled connection at any time.
-        was_ever_pooled = self.idle_since != 0
         has_response = exchange.status != 0
         if not has_response and not was_ever_pooled:
             self._pool.report_failure(self)
