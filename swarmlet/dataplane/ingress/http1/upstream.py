@@ -154,26 +154,29 @@ class Http1Upstream(TaskConnection, Http1Connection):
                 self._feed(exchange, data)
         except HttpParserError as error:
             problem = reply_for_parser_error(error).reason  # also logs unexpected exceptions
-            is_first_head_error = not self._has_final_head and not self._is_lenient
-            is_repairable = is_first_head_error and self._unparsed_head.startswith(b"HTTP/1.")
-            if self._is_response_complete:
-                self._is_reusable = False  # only extra data after a valid response was rejected
-            elif is_repairable:
-                # The strict parser has rejected a head. Start again, and repair the faults that other proxies tolerate.
-                self._is_lenient = True
-                self._parser = HttpResponseParser(self)
-                self._fields = []
-                self._control_headers = {}
-                # The bytes are still in `_unparsed_head`. Setting `_is_lenient` limits this recursion to one level.
-                self._parse(exchange, b"")
-            else:
-                if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
-                    problem = str(error.__context__)
-                self._fail(exchange, problem)
+            if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
+                problem = str(error.__context__)
         else:
             # The callbacks reset this count after each head and body chunk, so only unfinished headers add up.
             if self._bytes_since_progress > HEAD_BYTES_MAX:
                 self._fail(exchange, f"its headers exceed {HEAD_BYTES_MAX} bytes")
+            return
+
+        # Within `except`, the first error would replace the context by which a second one names its cause.
+        is_first_head_error = not self._has_final_head and not self._is_lenient
+        is_repairable = is_first_head_error and self._unparsed_head.startswith(b"HTTP/1.")
+        if self._is_response_complete:
+            self._is_reusable = False  # only extra data after a valid response was rejected
+        elif is_repairable:
+            # The strict parser has rejected a head. Start again, and repair the faults that other proxies tolerate.
+            self._is_lenient = True
+            self._parser = HttpResponseParser(self)
+            self._fields = []
+            self._control_headers = {}
+            # The bytes are still in `_unparsed_head`. Setting `_is_lenient` limits this recursion to one level.
+            self._parse(exchange, b"")
+        else:
+            self._fail(exchange, problem)
 
     def _feed(self, exchange: HttpExchange, data: bytes) -> None:
         """Feed bytes to the parser. Bytes after a 101 response are passed to the exchange unparsed."""
@@ -291,6 +294,10 @@ class Http1Upstream(TaskConnection, Http1Connection):
         """Finish a response that is delimited by close, or report the failure to the exchange."""
         super().connection_lost(exc)
         self._parser = HttpResponseParser(None)  # the old parser's callbacks would keep this object in a cycle
+        is_closed_by_task = (self._has_received_eof or exc is not None) and not self._has_sent_eof
+        was_ever_pooled = self.idle_since != 0
+        if is_closed_by_task and was_ever_pooled and self._is_reusable:
+            self._pool.report_unannounced_close(self)
         exchange = self._detach_exchange()
         if exchange is None:
             return
@@ -301,7 +308,6 @@ class Http1Upstream(TaskConnection, Http1Connection):
             exchange.end_response([])
             return
         # Only a new connection counts against the task. A task may close a pooled connection at any time.
-        was_ever_pooled = self.idle_since != 0
         has_response = exchange.status != 0
         if not has_response and not was_ever_pooled:
             self._pool.report_failure(self)
@@ -312,6 +318,7 @@ def repair_response_head(head: bytes) -> bytes:
     """Mend the faults that other proxies tolerate in a response head, which is given without its empty line.
 
     These are bare line feeds, folded lines, spaces before a colon, and redundant lengths (RFC 9112, 2.2, 5 and 6.3).
+    A repeated `Transfer-Encoding: chunked` is a gateway's copy of the header, as no body is chunked twice (6.1).
     The strict parser still checks the result.
     """
     unfolded_head = re.sub(rb"\r?\n[ \t]+", b" ", head)
@@ -324,7 +331,9 @@ def repair_response_head(head: bytes) -> bytes:
         name = padded_name.rstrip(b" \t")
         value = padded_value.strip(b" \t\r")
         if name.lower() == b"transfer-encoding":
-            is_chunked = True
+            if is_chunked and value.lower() == b"chunked":
+                continue
+            is_chunked = value.lower() == b"chunked"
         if name.lower() == b"content-length":
             lengths.add(value)
         else:
