@@ -324,6 +324,7 @@ class HetznerProvider:
 def _is_withdrawn(location: Mapping[str, Any]) -> bool:
     """Return whether a server type's deprecation in one of its locations has taken effect."""
     deprecation = location.get("deprecation")
+    # Host clock: the date is Hetzner's, and TLS to its API already needs this clock to be about right.
     return deprecation is not None and datetime.fromisoformat(deprecation["unavailable_after"]) <= datetime.now(UTC)
 
 

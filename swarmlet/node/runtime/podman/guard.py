@@ -21,6 +21,7 @@ from typing import Any
 import structlog
 
 import swarmlet
+from swarmlet._util import strict_paths
 from swarmlet.model.ids import TaskId
 from swarmlet.node.runtime.interface import ContainerFailed
 from swarmlet.node.runtime.lease_files import LeaseFiles
@@ -46,8 +47,14 @@ class LeaseGuards:
         self._pending_check: Future[None] | None = None
 
     def is_leased(self, task: TaskId) -> bool:
-        """Return whether a task's container was created for a lease, or the task has had one. Blocks briefly."""
-        return self._leases.directory_for(task).is_dir()
+        """Return whether a task's container was created for a lease, or the task has had one.
+
+        Blocks briefly. Raises `ContainerFailed` if that is unknown.
+        """
+        try:
+            return strict_paths.is_dir(self._leases.directory_for(task))
+        except OSError as error:
+            raise ContainerFailed(f"cannot read the task's lease: {error}") from None
 
     def describe_ticket(self, task: TaskId) -> dict[str, Any]:
         """Return the mount without whose source the container does not start."""

@@ -5,6 +5,7 @@ A substitute is mounted only if the path itself is missing. It gives a task no m
 
 from pathlib import Path, PurePosixPath
 
+from swarmlet._util import strict_paths
 from swarmlet.model.spec import Mount
 from swarmlet.node.runtime.lease_files import replace_file
 
@@ -46,5 +47,5 @@ def provide_substitute(mount: Mount, folder: Path, engine_socket: str) -> str:
 
 def _read_zone_name() -> str:
     """Return the zone that /etc/localtime links to. Without that link it is UTC, as localtime(5) says."""
-    link = str(LOCAL_TIME.readlink()) if LOCAL_TIME.is_symlink() else ""
+    link = str(LOCAL_TIME.readlink()) if strict_paths.is_symlink(LOCAL_TIME) else ""
     return link.partition("zoneinfo/")[2] or "Etc/UTC"
