@@ -324,7 +324,10 @@ def test_dumps_resume_if_the_files_cannot_be_backed_up() -> None:
 def test_an_explicit_dump_of_a_database_on_two_volumes_is_refused() -> None:
     sim = cluster_with(BackupPolicy(method=BackupMethod.POSTGRES), 1, 1)
 
-    assert "remove 'backup.method'" in lead(sim, DAY_S).error
+    error = lead(sim, DAY_S).error
+
+    assert "remove 'backup.method'" in error
+    assert all(name in error for name in sim.state.volumes)
 
 
 def test_a_slow_run_of_one_stack_does_not_keep_another_waiting() -> None:

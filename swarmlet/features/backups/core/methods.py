@@ -102,11 +102,13 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
     if policy.method is not BackupMethod.AUTO:
         writer = require_writer(state, volume, policy)
         is_built_in = policy.method is not BackupMethod.HOOK
-        if is_built_in and (len(writers) > 1 or _writes_several_volumes(state, writer, members)):
-            raise BackupFailed(
-                f"a {policy.method} dump covers only a volume that is all its service's data, and that no other "
-                "service writes: remove 'backup.method'"
-            )
+        written_names = _list_written_volumes(state, writer, members)
+        if is_built_in and len(written_names) > 1:
+            problem = f"a {policy.method} dump covers one volume, but its service writes to {', '.join(written_names)}"
+            raise BackupFailed(f"{problem}: remove 'backup.method'")
+        if is_built_in and len(writers) > 1:
+            problem = f"a {policy.method} dump does not cover what other services write to {volume.name}"
+            raise BackupFailed(f"{problem}: remove 'backup.method'")
         return policy.method
 
     needs_files = avoids_dump or bool(policy.exclusions)  # paths can be excluded only from a backup of files
@@ -122,13 +124,13 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
     return BackupMethod.FILES
 
 
-def _writes_several_volumes(state: ClusterState, writer: Writer, members: Sequence[Volume]) -> bool:
-    """Return whether a service writes to more than one volume of a set."""
-    written_count = 0
+def _list_written_volumes(state: ClusterState, writer: Writer, members: Sequence[Volume]) -> list[str]:
+    """Return the names of the volumes of a set to which a service writes."""
+    names = []
     for member in members:
         if any(other.service == writer.service for other in find_writers(state, member)):
-            written_count += 1
-    return written_count > 1
+            names.append(member.name)
+    return names
 
 
 def _method_for_image(service: Service) -> BackupMethod | None:
