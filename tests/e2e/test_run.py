@@ -67,6 +67,19 @@ def test_output_is_streamed_the_task_gets_no_traffic_and_ctrl_c_stops_it(shop: C
     eventually("its task is deleted", lambda: not one_off_tasks(shop), 60)
 
 
+def test_a_command_is_stopped_when_the_reader_of_its_output_has_ended(shop: Cluster) -> None:
+    argv = [SWARMLET, "run", WEB, "sh", "-c", "while echo more; do sleep 0.2; done"]
+    environment = {**os.environ, "SWARMLET_ADDR": f"unix://{shop.agents[0].socket}"}
+    with subprocess.Popen(argv, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as running:
+        try:
+            assert running.stdout is not None and running.stdout.readline() == b"more\n"
+            running.stdout.close()
+            assert running.wait(60) == 1
+        finally:
+            running.kill()
+    eventually("its task is deleted", lambda: not one_off_tasks(shop), 60)
+
+
 def test_a_command_that_outlasts_its_timeout_fails(shop: Cluster) -> None:
     done = shop.agents[0].cli("run", "--timeout", "2s", WEB, "sleep", "600", check=False)
 

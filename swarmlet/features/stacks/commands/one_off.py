@@ -1,10 +1,11 @@
 """Start a one-off command, and connect it to this process's input and output until it ends."""
 
 import secrets
+import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 
 from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.output import ProgressPrinter
@@ -33,8 +34,9 @@ def run_one_off(client: ApiClient, service: str, request: OneOffRequest, *, is_a
             final_state = _follow_output(client, service, name, request)
         else:
             final_state = _wait_for_end(client, service, name)
-    except KeyboardInterrupt:
-        _clean_up(client, service, name)
+    except (KeyboardInterrupt, BrokenPipeError):  # a closed pipe would also end a local command
+        with _ignore_interrupts():
+            _clean_up(client, service, name)
         raise
     # Other errors skip the cleanup on purpose. The command then runs until its timeout, so that a broken connection
     # cannot abort a database migration.
@@ -106,6 +108,17 @@ def _wait(
         if reason:
             notices.update(reason)
     return view
+
+
+@contextmanager
+def _ignore_interrupts() -> Iterator[None]:
+    """Ignore further signals. `timeout` sends its signal twice: to the process, and to its group."""
+    handlers = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
 
 
 def _clean_up(client: ApiClient, service: str, name: str) -> None:
