@@ -440,7 +440,7 @@ async def test_start_that_the_service_itself_prevents_removes_nothing(host: Host
 
 async def test_broken_oci_runtime_is_the_fault_of_the_node(host: Host) -> None:
     image = host.publish()
-    runc = shutil.which("runc") or "runc"
+    runc = os.environ.get("SWARMLET_TEST_RUNC") or shutil.which("runc") or "runc"
     broken = host.disk.path / "runc"
     shutil.copy(runc, host.disk.path / "real-runc")
     broken.write_text(f'#!/bin/sh\ncase "$*" in *create*) exit 1;; esac\nexec {host.disk.path}/real-runc "$@"\n')
