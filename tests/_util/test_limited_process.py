@@ -44,10 +44,18 @@ async def test_a_violation_fails_its_own_call_only(function: Callable[[], object
     assert good == 1
 
 
-async def test_a_caller_with_many_calls_takes_turns_with_the_others() -> None:
-    times = await asyncio.gather(*(PROCESS.call(caller, time.monotonic_ns) for caller in "aaab"))
+async def test_a_caller_with_many_calls_takes_turns_with_the_others(tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    os.mkfifo(gate)
 
-    assert times[0] < times[3] < times[1]
+    # The first call lasts until all the others have been made.
+    _, second, third, other, _ = await asyncio.gather(
+        PROCESS.call("a", gate.read_bytes),
+        *(PROCESS.call(caller, time.monotonic_ns) for caller in "aab"),
+        asyncio.to_thread(gate.write_bytes, b""),
+    )
+
+    assert other < second < third
 
 
 async def test_an_exception_is_not_blamed_on_the_input() -> None:
