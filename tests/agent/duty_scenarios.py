@@ -21,6 +21,7 @@ from swarmlet.model.ids import ServiceId
 from swarmlet.model.images import ImageBlob
 from swarmlet.model.machines import MachineOffer, NodePool, ProviderKind
 from swarmlet.model.objects import Stack
+from swarmlet.model.probation import REQUEST_RECORDS, Probation, RequestRecord
 from swarmlet.model.reboots import Reboot
 from swarmlet.model.releases.archives import StoredRelease
 from swarmlet.model.releases.features import FEATURE_LEVEL
@@ -72,6 +73,19 @@ async def a_deployment_without_an_outcome(_leader: Agent, now: float) -> Work:
         return state.deployments[stack.name][1].value.status is DeploymentStatus.HEALTHY
 
     return Work(storing(stack, deployment), deployment.key, is_healthy)
+
+
+async def a_record_of_an_earlier_release(_leader: Agent, now: float) -> Work:
+    stack = Stack(name="watched", services=(), deployed_at=now, deployment=2)
+    requested = Deployment(stack=stack.name, number=2, created_at=now)
+    active = requested.with_status(DeploymentStatus.ROLLING_OUT, now, position=2, applied_at=now)
+    deployment = active.with_status(DeploymentStatus.HEALTHY, now, probation=Probation(began_at=now, ends_at=now + 600))
+    record = RequestRecord(stack=stack.name, deployment=1)
+
+    def is_current(state: ClusterState) -> bool:
+        return state.tables[REQUEST_RECORDS].objects[stack.name].value.deployment == deployment.number
+
+    return Work(storing(stack, deployment, record), record.key, is_current)
 
 
 async def a_removed_clone(_leader: Agent, now: float) -> Work:
@@ -196,6 +210,7 @@ async def an_unused_repository_watch(_leader: Agent, _now: float) -> Work:
 
 SCENARIOS: dict[str, Callable[[Agent, float], Awaitable[Work]]] = {
     "deployments": a_deployment_without_an_outcome,
+    "probation": a_record_of_an_earlier_release,
     "clones": a_removed_clone,
     "clone_restrictions": a_clone_that_is_too_open,
     "git": an_attempt_without_a_source,

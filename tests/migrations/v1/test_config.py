@@ -106,4 +106,5 @@ def test_every_key_of_the_real_old_model_keeps_its_default_or_is_listed_as_remov
     defaults = json.loads(subprocess.check_output([sys.executable, "-c", LIST_DEFAULTS]))
 
     assert old_defaults.keys() - defaults.keys() == REMOVED_KEYS.keys()
-    assert {key for key, default in old_defaults.items() if defaults.get(key, default) != default} == set()
+    changed_keys = {key for key, default in old_defaults.items() if defaults.get(key, default) != default}
+    assert changed_keys == {"scanning.grype_image"}  # it follows grype's releases, and the changelog has the step
