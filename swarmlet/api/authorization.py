@@ -146,8 +146,9 @@ def _find_owner(path: Mapping[str, str], state: ClusterState) -> str | None:
         return operation.value.stack if operation else None
     if service := path.get("service") or path.get("job"):
         return stack_of(ServiceId(service))
-    # The path names either a task or a job run, and both belong to a service.
-    stored = state.tasks.get(TaskId(path.get("task", ""))) or state.job_runs.get(RunId(path.get("run", "")))
+    # The path names either a task or a job run, and both belong to a service. A one-off run is named by its task.
+    id_ = path.get("task") or path.get("run", "")
+    stored = state.tasks.get(TaskId(id_)) or state.job_runs.get(RunId(id_))
     return stack_of(stored.value.service) if stored else None
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from lab.cluster import SWARMLET, Cluster, cluster, eventually
 from swarmlet.client import ApiClient, ApiError
-from swarmlet.features.stacks.endpoints import START_ONE_OFF
+from swarmlet.features.stacks.endpoints import GET_ONE_OFF, REMOVE_ONE_OFF, START_ONE_OFF
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 
 WEB = "shop.web"
@@ -77,6 +77,25 @@ def test_a_command_is_stopped_when_the_reader_of_its_output_has_ended(shop: Clus
             assert running.wait(60) == 1
         finally:
             running.kill()
+    eventually("its task is deleted", lambda: not one_off_tasks(shop), 60)
+
+
+def test_a_command_whose_client_is_gone_can_be_found_and_cancelled(shop: Cluster) -> None:
+    agent, (replica,) = shop.agents[0], shop.tasks(WEB)
+    client = ApiClient(f"unix://{agent.socket}")
+    client.call(START_ONE_OFF, WEB, "abandoned", body=OneOffRequest(command=("sleep", "600")))
+    (task,) = eventually("it is ready", lambda: [task for task in one_off_tasks(shop) if task["ready"]], 60)
+
+    listed_ids = [line.split()[0] for line in agent.cli("ps", "shop", "--all").stdout.splitlines() if "one-off" in line]
+    refused = agent.cli("job", "cancel", replica["id"], "--yes", check=False)
+    agent.cli("job", "cancel", task["id"], "--yes")
+
+    assert listed_ids == [task["id"]]
+    assert refused.returncode == 1
+    eventually("it has stopped", lambda: all(task["phase"] != "running" for task in one_off_tasks(shop)), 60)
+    assert client.call(GET_ONE_OFF, WEB, "abandoned").state == "cancelled"
+    assert [task["id"] for task in shop.tasks(WEB) if task["ready"]] == [replica["id"]]
+    client.call(REMOVE_ONE_OFF, WEB, "abandoned")
     eventually("its task is deleted", lambda: not one_off_tasks(shop), 60)
 
 

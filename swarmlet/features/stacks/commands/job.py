@@ -180,7 +180,7 @@ def logs(
 
 @app.command()
 def cancel(target: RunArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
-    """Cancel a run and stop its tasks gracefully."""
+    """Cancel a run and stop its tasks gracefully. For a command of 'swarmlet run', pass its task's ID."""
     client = connect()
     run = _resolve_run_id(client, target)
     reply = destroy(client, Destruction(CANCEL_JOB_RUN, run), f"Cancel the run {run} and stop its tasks?", yes=yes)

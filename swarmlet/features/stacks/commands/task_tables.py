@@ -22,7 +22,7 @@ NodeOption = Annotated[
     str | None, typer.Option(help="Show only tasks on this node.", autocompletion=complete_names(LIST_NODES))
 ]
 TASK_COLUMNS: dict[str, Any] = {
-    "service": lambda task: f"{task.service}.{task.slot}",
+    "service": lambda task: f"{task.service} (one-off)" if task.is_one_off else f"{task.service}.{task.slot}",
     "cpu": lambda task: "-" if task.cpus_used is None else f"{task.cpus_used:.2f}",
     "memory": lambda task: "-" if task.memory_used_bytes is None else format_size(task.memory_used_bytes),
 }

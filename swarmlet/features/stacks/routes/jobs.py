@@ -89,7 +89,7 @@ def get_run(snapshot: ClusterSnapshot, call: Call) -> JobRunDetailView:
 
 @routes.handle(endpoints.CANCEL_JOB_RUN)
 async def cancel_run(call: Call) -> WriteReply:
-    """Cancel a job run."""
+    """Cancel a job run, or a one-off command by the id of its task."""
     run = RunId(call.path["run"])
     loss = Loss(kind=LossKind.WORK, subject=run, text=f"Run {run} is cancelled, and its tasks are stopped.")
     return await call.commit_losing(loss, lambda state: jobs.cancel_job_run(state, run, call.now()))
