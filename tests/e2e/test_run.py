@@ -11,7 +11,7 @@ import pytest
 
 from lab.cluster import SWARMLET, Cluster, cluster, eventually
 from swarmlet.client import ApiClient, ApiError
-from swarmlet.features.stacks.endpoints import GET_ONE_OFF, REMOVE_ONE_OFF, START_ONE_OFF
+from swarmlet.features.stacks.endpoints import CANCEL_JOB_RUN, GET_ONE_OFF, REMOVE_ONE_OFF, START_ONE_OFF
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 
 WEB = "shop.web"
@@ -39,6 +39,12 @@ def shop() -> Iterator[Cluster]:
 def one_off_tasks(shop: Cluster) -> list[dict[str, Any]]:
     replicas = {task["id"] for task in shop.tasks(WEB)}
     return [task for task in shop.tasks(WEB, everything=True) if task["id"] not in replicas]
+
+
+def connect_deployer(shop: Cluster, stack: str) -> ApiClient:
+    agent, grant = shop.agents[0], {"name": f"{stack}-deployer", "role": "deployer", "stacks": [stack]}
+    token = agent.request("POST", "/v1/access/tokens", grant)["credential"]
+    return ApiClient(f"http://{agent.host.address}:8420", token)
 
 
 def test_run_returns_the_commands_output_and_exit_status_and_cleans_up(shop: Cluster) -> None:
@@ -88,7 +94,9 @@ def test_a_command_whose_client_is_gone_can_be_found_and_cancelled(shop: Cluster
 
     listed_ids = [line.split()[0] for line in agent.cli("ps", "shop", "--all").stdout.splitlines() if "one-off" in line]
     refused = agent.cli("job", "cancel", replica["id"], "--yes", check=False)
-    agent.cli("job", "cancel", task["id"], "--yes")
+    with pytest.raises(ApiError, match="lacks the permission"):
+        connect_deployer(shop, "bank").call(CANCEL_JOB_RUN, task["id"])
+    connect_deployer(shop, "shop").call(CANCEL_JOB_RUN, task["id"])
 
     assert listed_ids == [task["id"]]
     assert refused.returncode == 1
