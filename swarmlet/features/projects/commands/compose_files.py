@@ -137,6 +137,32 @@ def read_compose_files(
         UnreadableFile: If a required file cannot be read.
         ComposeError: If `.env` is malformed, or contradicts a stored variable.
     """
+    project, variables = _open_project(paths, profiles, environment, stack, is_commit, fetch_stored)
+    if is_name_enough:
+        return project
+    loaded_project, _ = _load_references(project, variables)
+    return loaded_project
+
+
+def check_compose_files(
+    paths: Sequence[Path], profiles: Sequence[str], stack: str | None
+) -> tuple[ComposeProject, ParsedStack]:
+    """Do as `read_compose_files`, and also return the findings. They name the first file by its given path."""
+    project, variables = _open_project(paths, profiles, os.environ, stack, False, lambda _stack: {})
+    first, *others = project.given.sources
+    inputs = replace(project.given, sources=(ComposeSource(str(paths[0]), first.text), *others))
+    return _load_references(ComposeProject(project.stack, inputs), variables)
+
+
+def _open_project(
+    paths: Sequence[Path],
+    profiles: Sequence[str],
+    environment: Mapping[str, str],
+    stack: str | None,
+    is_commit: bool,
+    fetch_stored: Callable[[str], Mapping[str, str]],
+) -> tuple[ComposeProject, ProjectVariables]:
+    """Read the Compose files and the stack's name. The variables and files that they need are loaded on demand."""
     first, *others = paths
     folder = first.parent
     sources = [ComposeSource(first.name, read_exact_text(first))]
@@ -186,9 +212,12 @@ def read_compose_files(
         return text
 
     inputs = replace(inputs, variables=CachingLookup(all_variables.find), files=CachingLookup(read_file))
-    if is_name_enough:
-        return ComposeProject(stack, inputs)
+    return ComposeProject(stack, inputs), all_variables
 
+
+def _load_references(project: ComposeProject, all_variables: ProjectVariables) -> tuple[ComposeProject, ParsedStack]:
+    """Load the variables and files that a project needs. Return it with them, and what the parser has found."""
+    stack, inputs = project
     parsed = check_stack(stack, inputs)  # parsing makes the lookups load the variables and files that the stack needs
     while all_variables.drop_empty(parsed.variable_use.absent):
         inputs = replace(inputs, variables=CachingLookup(all_variables.find))
@@ -197,7 +226,8 @@ def read_compose_files(
         all_variables.note_env_file()
     own_variables = {name: bool(all_variables.find(name)) for name in _list_client_variables(parsed)}
     all_variables.require_sound_lines(stack)
-    return ComposeProject(stack, replace(inputs, indirect_variables=all_variables.list_references() | own_variables))
+    inputs = replace(inputs, indirect_variables=all_variables.list_references() | own_variables)
+    return ComposeProject(stack, inputs), parsed
 
 
 def _list_client_variables(parsed: ParsedStack) -> list[str]:

@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
@@ -25,7 +24,6 @@ from swarmlet.compose import (
     CachingLookup,
     ComposeError,
     ComposeInputs,
-    ComposeSource,
     ComposeWarning,
     ParsedStack,
     check_stack,
@@ -35,6 +33,7 @@ from swarmlet.features.projects.commands.compose_files import (
     FilesOption,
     ProfilesOption,
     ProjectArgument,
+    check_compose_files,
     find_default_compose_files,
     read_compose_files,
 )
@@ -138,16 +137,12 @@ def _check_files(
     """Validate Compose files as one stack. Raises `UnreadableFile` if a file cannot be read."""
     names = [str(path) for path in paths]
     try:
-        stack, inputs = read_compose_files(paths, profiles, stack=stack)
+        project, checked = check_compose_files(paths, profiles, stack)
     except ComposeError as error:
         return ComposeCheckView(files=names, accepted=False, findings=[_make_finding(Severity.ERROR, error)])
 
-    # Findings should name the first file by the path that the user gave.
-    first, *others = inputs.sources
-    renamed_first = ComposeSource(names[0], first.text)
-    checked = check_stack(stack, replace(inputs, sources=(renamed_first, *others)))
     if checked.errors:
-        _note_stored_variables(inputs)
+        _note_stored_variables(project.given)
     errors = checked.errors or _check_admission(checked, applies_policy)
     findings = [_make_finding(Severity.ERROR, error) for error in errors]
     findings += [_make_finding(Severity.WARNING, warning) for warning in checked.warnings]
