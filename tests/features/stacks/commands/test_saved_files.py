@@ -185,6 +185,8 @@ def limit_resources() -> None:
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
 
 
+@pytest.mark.cluster
+@pytest.mark.alone  # on shared cores, other tests can double a process's CPU time
 @pytest.mark.parametrize("name", LARGE_INPUTS)
 def test_large_input_is_refused_within_two_seconds_and_200_mib(tmp_path: Path, name: str) -> None:
     arguments, make_files, cause = LARGE_INPUTS[name]
