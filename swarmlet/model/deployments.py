@@ -441,6 +441,11 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
         return self.kind is not DeploymentKind.RELEASE
 
     @property
+    def is_automatic_rollback(self) -> bool:
+        """Whether the cluster has made it to undo a deployment that has failed or regressed."""
+        return self.is_rollback and self.origin is Origin.CLUSTER
+
+    @property
     def is_restore(self) -> bool:
         """Whether it replaces the stack's data."""
         return self.kind is DeploymentKind.RESTORE

@@ -129,7 +129,9 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
             is_withdrawn = status in (DeploymentStatus.SUPERSEDED, DeploymentStatus.CANCELLED)
             # An update has not succeeded before it has settled.
             is_premature = status is DeploymentStatus.HEALTHY and bool(deployment.updates and deployment.probation)
-            kind = ActivityKind.ROLLOUT if is_withdrawn or is_premature else ActivityKind.DEPLOY
+            # The deployment that the cluster has undone tells the result, which is a failure.
+            is_undoing = deployment.is_automatic_rollback and not status.is_failure
+            kind = ActivityKind.ROLLOUT if is_withdrawn or is_premature or is_undoing else ActivityKind.DEPLOY
             yield create_activity(f"{dedup_key} {status}", deployment.ended_at, stack, text, kind, status.is_failure)
 
         probation = deployment.probation

@@ -58,6 +58,20 @@ def test_a_deploy_has_an_author_and_one_result_for_each_outcome(cluster: FakeClu
     ]
 
 
+@pytest.mark.parametrize("data", [{}, {"data_at": 1.0}], ids=["rollback", "restore"])
+def test_a_deployment_that_the_cluster_has_undone_has_only_a_failure_as_its_result(
+    cluster: FakeCluster, data: dict[str, float]
+) -> None:
+    undone = a_deployment(cluster, number=2, status="rolled back", rolled_back_by=3)
+    automatic = a_deployment(cluster, number=3, origin="cluster", rollback_to=1, **data)
+    requested = a_deployment(cluster, number=4, author="ada", rollback_to=1, **data)
+    store(cluster, undone, automatic, requested)
+
+    results = {entry.text[:12]: entry.is_failure for entry in update(cluster) if entry.kind == "deploy"}
+
+    assert results == {"deployment 2": True, "deployment 4": False}
+
+
 def test_only_a_rollout_outside_a_deploy_gets_an_entry_of_its_own(cluster: FakeCluster) -> None:
     cluster.deploy(a_stack(a_service()))
     cluster.now += 1

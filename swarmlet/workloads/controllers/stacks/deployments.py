@@ -6,7 +6,6 @@ from swarmlet.model.deployments import (
     DEPLOYMENTS,
     Deployment,
     DeploymentStatus,
-    Origin,
 )
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName
@@ -146,8 +145,7 @@ def _list_requests_newest_first(state: ClusterState, stack: StackName) -> list[D
     requests = []
     for _, stored in sorted(state.deployments.get(stack, {}).items(), reverse=True):
         deployment = stored.value
-        is_automatic_rollback = deployment.is_rollback and deployment.origin is Origin.CLUSTER
-        if not deployment.is_only_rehearsal and not is_automatic_rollback:
+        if not deployment.is_only_rehearsal and not deployment.is_automatic_rollback:
             requests.append(deployment)
     return requests
 

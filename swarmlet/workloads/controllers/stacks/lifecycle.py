@@ -75,8 +75,7 @@ def _close_predecessor(state: ClusterState, predecessor: Deployment, successor: 
     closed = closed.model_copy(update={"operations": ()})  # it no longer waits for any snapshot
 
     if closed.status is DeploymentStatus.ROLLING_BACK:
-        is_automatic_rollback = successor.is_rollback and successor.origin is Origin.CLUSTER
-        if is_automatic_rollback:
+        if successor.is_automatic_rollback:
             # The predecessor becomes `rolled back` or `failed` only when this rollback has an outcome.
             return closed.model_copy(update={"rolled_back_by": successor.number})
         return closed.with_status(DeploymentStatus.FAILED, now)  # a new deploy has come before its rollback
