@@ -27,6 +27,10 @@ INSERT INTO users SELECT name || n FROM unnest(ARRAY['anna', 'Bert', 'carl', 'Do
 INSERT_AGAIN = """
 WITH added AS (INSERT INTO users SELECT login FROM users ON CONFLICT DO NOTHING RETURNING 1) SELECT count(*) FROM added
 """
+COUNT_FOUND = """
+SET enable_seqscan = off;
+SELECT count(*) FROM users wanted WHERE (SELECT count(*) FROM users u WHERE u.login = wanted.login) > 0
+"""
 # An earlier change of the order can leave such duplicates behind a unique index.
 DUPLICATE_TAGS = """
 CREATE TABLE tags AS SELECT unnest(ARRAY['a', 'B', 'B']) AS name;
@@ -198,7 +202,53 @@ def test_old_duplicates_are_reported_at_each_start_and_keep_no_server_down(serve
     (server.directory / ORDER_FILE).unlink()
     for _ in range(2):
         server.start("glibc")
-        assert "tags_key MAY BE DAMAGED" in server.log
+        assert "tags_key has DUPLICATE ROWS" in server.log
+
+
+def test_old_duplicates_leave_no_index_in_another_order(server: Server) -> None:
+    server.query("""
+        UPDATE pg_index SET indisready = false WHERE indexrelid = 'users_pkey'::regclass;
+        INSERT INTO users VALUES ('anna1');
+        UPDATE pg_index SET indisready = true WHERE indexrelid = 'users_pkey'::regclass;
+    """)
+    (server.directory / ORDER_FILE).unlink()
+    server.start("bytewise")
+    assert server.query(COUNT_FOUND) == "2001"
+    assert server.query(INSERT_AGAIN) == "0"
+
+
+def test_an_index_that_cannot_be_rebuilt_answers_no_query_until_it_can(server: Server) -> None:
+    server.query("""
+        CREATE FUNCTION gate(login text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+            IF (pg_stat_file('closed', true)).size = 0 THEN RAISE 'closed'; END IF;
+            RETURN login;
+        END $$;
+        CREATE INDEX gated ON users (gate(login))
+    """)
+    count_found = COUNT_FOUND.replace("u.login", "gate(u.login)")
+    is_valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = 'gated'::regclass"
+    (server.directory / ORDER_FILE).unlink()
+    (server.directory / "closed").touch()
+    server.start("bytewise")
+    (server.directory / "closed").unlink()
+    assert (server.query(count_found), server.query(is_valid)) == ("2000", "f")
+
+    server.start("bytewise")
+    assert (server.query(count_found), server.query(is_valid)) == ("2000", "t")
+
+
+def test_data_that_could_not_be_checked_gets_no_other_image(server: Server) -> None:
+    (server.directory / ORDER_FILE).unlink()
+    (server.directory / "postgresql.auto.conf").write_text(f"include '{server.path}/generated.conf'")
+    generate = f"touch {server.path}/generated.conf\nexec"
+    (server.path / "docker-entrypoint.sh").write_text(ENTRY_POINT.replace("exec", generate))
+    for _ in range(2):
+        server.start("glibc")
+        (server.path / "generated.conf").unlink()
+        assert "NOT CHECKED" in server.log
+    with pytest.raises(Refused, match="was not started"):
+        server.start("bytewise")
+    server.start("glibc")
 
 
 def test_an_image_without_the_locale_is_refused_and_changes_nothing(server: Server) -> None:

@@ -10,9 +10,12 @@ deploy, a rollback, a restore and a failover are all the same case.
 | has another one | The order may have changed. | The server does not start. |
 | has this one, and `unfinished` | Another image may have rebuilt some indexes. | It starts, and retries next time. |
 | is missing | The data has never been checked. | The same. |
+| has this one, and `unchecked` | The same, but this image has served it. | The same. |
 
-In the last two cases, no other image would do better, and only a running server lets anyone remove duplicate rows. A
-lack of space or memory always prevents the start. See the notes of ALTER COLLATION, and amcheck, in the manual.
+In the last three cases, no other image would do better, and only a running server lets anyone remove duplicate rows.
+A unique index is then rebuilt with its duplicates, so that it finds every row and admits no further ones. Any other
+index is marked invalid, so that no query uses it. A lack of space or memory always prevents the start.
+See the notes of ALTER COLLATION, and amcheck, in the manual.
 """
 
 import re
@@ -57,7 +60,8 @@ WITH fixed AS (
     AND to_jsonb(d) ->> 'datlocprovider' IS DISTINCT FROM 'i' THEN 100 ELSE 0 END]::oid[] AS collations
   FROM pg_database d WHERE datname = current_database()
 )
-SELECT indexrelid, indexrelid::regclass::text AS name, amname = 'btree' AND NOT is_computed AS is_checkable
+SELECT indexrelid, indexrelid::regclass::text AS name, amname = 'btree' AND NOT is_computed AS is_checkable,
+  indisvalid OR indisunique AS is_in_use, indisunique, indisvalid
 FROM pg_index JOIN pg_class c ON c.oid = indexrelid JOIN pg_am a ON a.oid = relam, fixed, LATERAL (
   SELECT EXISTS (SELECT FROM regexp_matches(concat(indexprs, indpred), ':inputcollid ([0-9]+)', 'g') AS id
     WHERE id[1]::oid <> ALL (collations)) AS is_computed
@@ -66,12 +70,12 @@ WHERE indexrelid >= 16384 AND relkind = 'i' AND relpersistence <> 't' AND indisr
   is_computed OR NOT indcollation::oid[] <@ collations OR amname = 'btree' AND EXISTS (
     SELECT FROM pg_opclass o WHERE o.oid = ANY (indclass::oid[])
       AND opcintype::regtype::text IN ('jsonb', 'record', 'anyarray', 'anyrange', 'anymultirange')))
-  AND (indisvalid OR indisunique)
 ORDER BY indisunique DESC, indexrelid
 """
 # An empty line ends a statement. The temporary function uses amcheck's library without installing its extension.
 # `exit_on_error` would bypass the exception handlers, so only the printed outcome tells of success.
 # Each index is committed by itself, which frees its old files, and keeps it if the container is stopped.
+# State 23505 is a violation of uniqueness. The rebuild with duplicates is one transaction with its changes of the flag.
 # The versions are written directly, because REFRESH VERSION refuses a change from or to a library that has none.
 _REBUILD_SQL = f"""
 SET search_path = pg_catalog;
@@ -108,11 +112,24 @@ BEGIN
       SET search_path = pg_catalog;
     EXCEPTION WHEN insufficient_resources THEN RAISE;
     WHEN OTHERS THEN
-      IF is_strict THEN
+      IF is_strict AND item.is_in_use THEN
         RAISE 'swarmlet: This image may sort text differently, and % cannot be rebuilt: %', item.name, SQLERRM;
       END IF;
-      RAISE WARNING 'swarmlet: The index % MAY BE DAMAGED, and cannot be rebuilt: %', item.name, SQLERRM;
       is_finished := false;
+      BEGIN
+        IF SQLSTATE <> '23505' THEN RAISE; END IF;
+        UPDATE pg_index SET indisunique = false WHERE indexrelid = item.indexrelid;
+        SET search_path = pg_catalog, public;
+        EXECUTE command;
+        SET search_path = pg_catalog;
+        UPDATE pg_index SET indisunique = item.indisunique, indisvalid = item.indisvalid
+        WHERE indexrelid = item.indexrelid;
+        RAISE WARNING 'swarmlet: The unique index % has DUPLICATE ROWS, which REINDEX names.', item.name;
+      EXCEPTION WHEN insufficient_resources THEN RAISE;
+      WHEN OTHERS THEN
+        UPDATE pg_index SET indisvalid = false WHERE indexrelid = item.indexrelid;
+        RAISE WARNING 'swarmlet: The index % is OUT OF USE, since it cannot be rebuilt: %', item.name, SQLERRM;
+      END;
     END;
   END LOOP;
   PERFORM set_config('swarmlet.outcome', CASE WHEN is_finished THEN 'finished' ELSE 'tolerated' END, false);
@@ -196,6 +213,7 @@ check_indexes() {
   names=$(printf '%s\n' "$listing" | sed -n 's/^\(backend> \)*swarmlet-database //p')
   if [ -z "$names" ]; then
     [ -z "$recorded" ] || refuse "$remedy"
+    record "$unchecked" || refuse "$file cannot be written."
     say "The indexes were NOT CHECKED, because PostgreSQL does not start in single-user mode."
     return
   fi
@@ -234,6 +252,8 @@ if [ ! -s "$directory/PG_VERSION" ]; then
   { record_new_cluster || true; } >/dev/null 2>&1 &
 elif [ "$(cat "$directory/PG_VERSION")" = "$version" ] && [ "$(cat "$file" 2>/dev/null)" != "$fingerprint" ]; then
   recorded=$(head -n 1 "$file" 2>/dev/null)
+  unchecked=$(printf '%s\nunchecked' "$fingerprint")
+  [ "$(cat "$file" 2>/dev/null)" != "$unchecked" ] || recorded=
   case $recorded in "" | "$fingerprint") is_strict=false ;; *) is_strict=true ;; esac
   check_indexes &
   job=$!
