@@ -15,6 +15,7 @@ TOO_LARGE = "The database server has too many tables or columns to compare. Chec
 
 T = TypeVar("T")
 Count = Annotated[int, Meta(ge=0, le=1 << 50)]
+IndexVerdict = Literal["intact", "damaged", "unchecked"]
 
 
 class ProfileFailed(SwarmletError):
@@ -95,7 +96,7 @@ class IndexRow(NamedTuple):
     """The result of checking an index against its table."""
 
     name: str
-    verdict: Literal["intact", "damaged", "unchecked"]
+    verdict: IndexVerdict
 
 
 class Catalog(NamedTuple):
@@ -127,8 +128,8 @@ class Dialect(Protocol):
     async def open_database(self, client: Client, database: str) -> Catalog:
         """Begin to read a snapshot of a database, and return its catalog."""
 
-    async def check_indexes(self, client: Client, timeout_s: float) -> list[IndexRow] | None:
-        """Check the indexes of the open database, after its tables have been read. None if the engine cannot."""
+    async def check_indexes(self, client: Client, catalog: Catalog, timeout_s: float) -> list[IndexRow]:
+        """Check the indexes of the open database, after its tables have been read. This may block writes."""
 
     def build_statement(self, select: str) -> str:
         """Return the statement that prints a query's rows."""

@@ -13,8 +13,15 @@ import pytest
 from msgspec import json
 
 from swarmlet.features.rehearsals.core.parts import join_parts
-from swarmlet.features.rehearsals.core.profiles import Engine, TableLock, TablePlan, TableProfile, VolumeProfile
-from swarmlet.features.rehearsals.disk import files, sqlite_reader
+from swarmlet.features.rehearsals.core.profiles import (
+    Engine,
+    IndexCheck,
+    TableLock,
+    TablePlan,
+    TableProfile,
+    VolumeProfile,
+)
+from swarmlet.features.rehearsals.disk import files, sqlite, sqlite_reader
 from swarmlet.features.rehearsals.disk.messages import PROGRAM, ReadVolume, VolumePlan, WatchSqlite, plan_volume
 from swarmlet.features.rehearsals.disk.server_files import find_data_directories
 from swarmlet.features.rehearsals.disk.volume import profile_directory
@@ -100,6 +107,34 @@ def test_an_unreadable_database_is_a_plain_file_until_it_is_written(tmp_path: Pa
 
     (error,) = profile_directory(tmp_path, request).errors
     assert "could not be read" in error and "secret" not in error
+
+
+@pytest.mark.parametrize("journal", ["DELETE", "WAL"])
+def test_indexes_are_checked_unless_that_takes_the_application(tmp_path: Path, journal: str) -> None:
+    script = f"""
+        PRAGMA journal_mode = {journal}; {USERS}
+        CREATE INDEX "an other order" ON users (email, id);
+        CREATE TABLE names AS SELECT email FROM users;
+        CREATE INDEX intact ON names (email COLLATE NOCASE);
+        CREATE TABLE words AS SELECT email FROM users;
+        CREATE INDEX own_order ON words (email COLLATE own);
+        CREATE TABLE tags AS SELECT email FROM users;
+        CREATE INDEX own_function ON tags (own(email));
+        PRAGMA writable_schema = ON;
+        UPDATE sqlite_master SET sql = replace(sql, 'email,', 'email DESC,') WHERE name = 'an other order';
+    """
+    with connect(tmp_path, script):
+        (database,) = profile_directory(tmp_path, READ).databases
+
+    assert database.indexes == IndexCheck(damaged=("an other order",), unchecked=("own_function", "own_order"))
+
+
+def test_indexes_are_not_checked_without_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sqlite, "INDEX_CHECKS_S_MAX", 0.0)
+    with connect(tmp_path, f"{USERS} CREATE INDEX by_email ON users (email);"):
+        (database,) = profile_directory(tmp_path, READ).databases
+
+    assert database.indexes == IndexCheck(damaged=(), unchecked=("by_email",))
 
 
 def test_a_database_that_becomes_unreadable_is_an_error(tmp_path: Path) -> None:

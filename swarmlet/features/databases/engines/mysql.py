@@ -7,9 +7,11 @@ could cancel out in their sum. A second CRC32, of the first one's decimal digits
 """
 
 import re
+import time
 import zlib
 from collections.abc import Sequence
 from functools import partial
+from typing import NamedTuple
 
 from swarmlet.features.databases.interface import (
     NOT_YET,
@@ -28,6 +30,8 @@ from swarmlet.features.databases.sql import (
     ColumnRow,
     ConstraintRow,
     DatabaseRow,
+    IndexRow,
+    IndexVerdict,
     ProfileFailed,
     TableRow,
     ValueSql,
@@ -218,6 +222,7 @@ SELECT '', '', '', '', '' FROM DUAL WHERE 0
 /*M!100310 UNION ALL SELECT table_name, constraint_name, 'c', '', check_clause FROM information_schema.check_constraints
   WHERE constraint_schema = {database} */;
 """
+CHECKED_BYTES_PER_S = 10 << 20
 
 # The queries for locks.
 PROBED_TABLES_MAX = 64
@@ -232,6 +237,15 @@ READ = "SELECT /*+ MAX_EXECUTION_TIME(20) */ 1 FROM {database}.{table} WHERE 0"
 TIMEOUT_CODES = ("1205", "3024")
 RACE_CODES = ("1049", "1146", "1213", "1412")
 """The table was dropped or rebuilt during a probe, or the probe gave way to the migration."""
+
+
+class CheckMessage(NamedTuple):
+    """A row that CHECK TABLE prints."""
+
+    table: str
+    operation: str
+    level: str
+    text: str
 
 
 class MysqlDialect:
@@ -252,8 +266,21 @@ class MysqlDialect:
         constraints += await client.compute(partial(_list_checked_columns, constraints))
         return Catalog(tables, columns, constraints)
 
-    async def check_indexes(self, client: Client, timeout_s: float) -> None:
-        """Check nothing, because CHECK TABLE can block writes and mark an index as unusable."""
+    async def check_indexes(self, client: Client, catalog: Catalog, timeout_s: float) -> list[IndexRow]:
+        """Check the indexes of as many tables as the time allows. The server gives one verdict for each table."""
+        ends_at = time.monotonic() + timeout_s
+        await client.request("ROLLBACK; SET lock_wait_timeout = 2;")
+        indexed_names = {row.table for row in catalog.constraints if row.kind in ("p", "u", "i")}
+        tables = [table for table in catalog.tables if table.name in indexed_names]
+        rows = []
+        for table in sorted(tables, key=lambda table: table.size_bytes):
+            messages = []
+            # No timeout ends a check, so one begins only if it is likely to end in time.
+            if time.monotonic() + table.size_bytes / CHECKED_BYTES_PER_S < ends_at:
+                messages = await client.query(f"CHECK TABLE {table.source};", CheckMessage)
+            rows.append(IndexRow(f"{table.name}.*", _judge_check(messages)))
+        await client.request("SET lock_wait_timeout = DEFAULT;")
+        return rows
 
     def build_statement(self, select: str) -> str:
         """Return the statement that prints a query's rows."""
@@ -318,6 +345,14 @@ class MysqlProbe:
 def quote_name(name: str) -> str:
     """Quote an identifier."""
     return "`" + name.replace("`", "``") + "`"
+
+
+def _judge_check(messages: list[CheckMessage]) -> IndexVerdict:
+    """Return the verdict of CHECK TABLE. It also reports a lock's timeout as an error, which shows no damage."""
+    texts = {message.text for message in messages}
+    if "Corrupt" in texts:
+        return "damaged"
+    return "intact" if "OK" in texts else "unchecked"
 
 
 def _list_checked_columns(constraints: list[ConstraintRow]) -> list[ConstraintRow]:

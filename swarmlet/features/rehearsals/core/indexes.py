@@ -9,7 +9,7 @@ from swarmlet.model.rehearsals import Finding, FindingKind
 
 NAMES_SHOWN_MAX = 3
 NEW_DAMAGE = "the index no longer matches its table, so queries can miss rows and keys can repeat"
-OLD_DAMAGE = "the index does not match its table under the current release either: rebuild it with REINDEX"
+OLD_DAMAGE = "the index does not match its table under the current release either, so rebuild it"
 
 Databases = Mapping[tuple[str, str], DatabaseProfile]
 """By their volume and their name."""
@@ -46,5 +46,5 @@ def compare_indexes(before: Databases, after: Databases) -> IndexComparison:
     not_checked = [f"the contents of {engine} indexes" for engine in sorted(unchecked_engines)]
     if unchecked_names:
         names = format_name_list(unchecked_names, NAMES_SHOWN_MAX)
-        not_checked.append(f"the indexes {names} (that takes a B-tree, amcheck, a superuser and enough time)")
+        not_checked.append(f"the indexes {names} (too large, or of a kind that cannot be checked here)")
     return IndexComparison(findings, not_checked)

@@ -10,6 +10,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+INDEX_CHECKS_S_MAX = 60.0
+"""The time for the indexes of one server, or of one volume's SQLite files. The rest is reported as not checked."""
 KEY_BUCKET_COUNT = 1024
 SAMPLE_ROWS_MAX = 2000
 SAMPLE_VALUE_CHARACTERS_MAX = 256
@@ -115,7 +117,7 @@ class DatabaseProfile(Struct, frozen=True):
     size_bytes: int
     tables: tuple[TableProfile, ...]
     indexes: IndexCheck | None = None
-    """None if the engine, or the version of its node, checks none."""
+    """None if the version of its node checks none."""
 
 
 class FileProfile(Struct, frozen=True, array_like=True, gc=False):

@@ -5,14 +5,16 @@ file for as long as nothing writes to it, since it cannot lose a row until then.
 """
 
 import sqlite3
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmlet.features.rehearsals.core.profiles import DatabaseProfile, Engine
+from swarmlet.features.rehearsals.core.profiles import INDEX_CHECKS_S_MAX, DatabaseProfile, Engine
 from swarmlet.features.rehearsals.core.sampling import TableFacts, plan_tables
 from swarmlet.features.rehearsals.disk.messages import VolumePlan
+from swarmlet.features.rehearsals.disk.sqlite_indexes import check_indexes
 from swarmlet.features.rehearsals.disk.sqlite_reader import DatabaseBusy, SqliteReader
 from swarmlet.features.rehearsals.disk.sqlite_rows import measure_table, profile_table
 from swarmlet.features.rehearsals.disk.sqlite_schema import Table, read_tables
@@ -59,11 +61,15 @@ def profile_databases(root: Path, paths: Sequence[str], plan: VolumePlan) -> tup
 
     table_plans = {(table.database, table.table): table for table in plan_tables(facts, plan.tables)}
     databases = []
+    index_checks_s = INDEX_CHECKS_S_MAX
     for path, survey in surveys.items():
         name = escape_path(path)
         with _open(root / path, name, plan, failures) as reader:
             tables = [profile_table(reader, table, table_plans[name, table.name]) for table in survey.tables]
-            databases.append(DatabaseProfile(Engine.SQLITE, name, survey.size_bytes, tuple(tables)))
+            began_at = time.monotonic()
+            indexes = check_indexes(reader, ends_at=began_at + index_checks_s)
+            index_checks_s -= time.monotonic() - began_at
+            databases.append(DatabaseProfile(Engine.SQLITE, name, survey.size_bytes, tuple(tables), indexes))
     return databases, failures
 
 

@@ -23,6 +23,7 @@ RETRY_S = 0.002
 HEADER_BYTES = 100
 WAL_HEADER_BYTES = 32
 JOURNAL_MAGIC = bytes.fromhex("d9d505f920a163d7")
+BUILT_IN_COLLATIONS = ("BINARY", "NOCASE", "RTRIM")
 _COLLATION = re.compile(r"""\bCOLLATE\s*(?:["'`\[]([^"'`\]]+)|(\w+))""", re.IGNORECASE)
 
 
@@ -91,7 +92,7 @@ class SqliteReader:
         for (statement,) in connection.execute("SELECT sql FROM sqlite_master WHERE sql LIKE '%collate%'").fetchall():
             for quoted_name, plain_name in _COLLATION.findall(statement.decode(errors="replace")):
                 name = quoted_name or plain_name
-                if name.upper() not in ("BINARY", "NOCASE", "RTRIM"):
+                if name.upper() not in BUILT_IN_COLLATIONS:
                     connection.create_collation(name, lambda left, right: (left > right) - (left < right))
         return connection
 

@@ -12,8 +12,9 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from swarmlet.features.databases.sql import TOO_LARGE, ColumnRow, Count, Dialect, ProfileFailed, ValueSql
+from swarmlet.features.databases.sql import TOO_LARGE, Catalog, ColumnRow, Count, Dialect, ProfileFailed, ValueSql
 from swarmlet.features.rehearsals.core.profiles import (
+    INDEX_CHECKS_S_MAX,
     KEY_BUCKET_COUNT,
     SAMPLE_ROWS_MAX,
     SAMPLE_VALUE_CHARACTERS_MAX,
@@ -44,8 +45,6 @@ SAMPLE_BYTES_MAX = SAMPLE_BYTES_TARGET * 3 // 2
 """Samples are cut here. They exceed their target if tables are compressed, or have grown since they were planned."""
 TOTALS_COLUMNS_MAX = 400
 """The columns for one query. Each needs two of the 1,664 fields that PostgreSQL allows."""
-INDEX_CHECKS_S_MAX = 60.0
-"""The time for the indexes of all databases in one profile. The rest is reported as not checked."""
 
 Bucket = Annotated[int, Meta(ge=0, lt=KEY_BUCKET_COUNT)]
 Total = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
@@ -74,13 +73,13 @@ class ServerProfiler:
         profiles = []
         for index, database in enumerate(databases):
             share_bytes = max(0, SAMPLE_BYTES_TARGET - self._sample_bytes) // (len(databases) - index)
-            tables = await self._profile_database(database.name, share_bytes)
-            indexes = await self._check_indexes() if tables else None
+            catalog = await self._dialect.open_database(self._session, database.name)
+            tables = await self._profile_database(database.name, catalog, share_bytes)
+            indexes = await self._check_indexes(catalog) if tables else IndexCheck((), ())
             profiles.append(DatabaseProfile(self._engine, database.name, database.size_bytes, tables, indexes))
         return sorted(profiles, key=lambda profile: profile.name)
 
-    async def _profile_database(self, database: str, sample_bytes: int) -> tuple[TableProfile, ...]:
-        catalog = await self._dialect.open_database(self._session, database)
+    async def _profile_database(self, database: str, catalog: Catalog, sample_bytes: int) -> tuple[TableProfile, ...]:
         tables = await asyncio.to_thread(assemble_tables, catalog)
         self._table_count += len(tables)
         is_too_wide = any(len(table.columns) > TABLE_COLUMNS_MAX for table in tables)
@@ -108,12 +107,10 @@ class ServerProfiler:
             profiles.append(await self._profile_table(table, plan, buckets[table.name]))
         return tuple(sorted(profiles, key=lambda profile: profile.name))
 
-    async def _check_indexes(self) -> IndexCheck | None:
+    async def _check_indexes(self, catalog: Catalog) -> IndexCheck:
         started_at = time.monotonic()
-        rows = await self._dialect.check_indexes(self._session, INDEX_CHECKS_S_MAX - self._index_checks_s)
+        rows = await self._dialect.check_indexes(self._session, catalog, INDEX_CHECKS_S_MAX - self._index_checks_s)
         self._index_checks_s += time.monotonic() - started_at
-        if rows is None:
-            return None
         damaged = sorted(row.name for row in rows if row.verdict == "damaged")
         unchecked = sorted(row.name for row in rows if row.verdict == "unchecked")
         return IndexCheck(tuple(damaged), tuple(unchecked))

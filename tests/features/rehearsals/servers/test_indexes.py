@@ -99,7 +99,25 @@ async def test_other_kinds_and_slow_indexes_are_not_checked(
     assert "ranges" in str(comparison.not_checked) and "slow" in str(comparison.not_checked)
 
 
-async def test_the_indexes_of_mysql_are_not_checked(provide: Provider) -> None:
+async def test_an_index_of_mysql_that_lacks_rows_is_a_risk(mysql: DatabaseServer) -> None:
+    mysql.run("""
+        CREATE TABLE intact (id int PRIMARY KEY);
+        CREATE TABLE users (id int PRIMARY KEY, login varchar(20) UNIQUE) ENGINE = MyISAM;
+        INSERT INTO users VALUES (1, 'anna'), (2, 'Bert');
+        FLUSH TABLES;
+    """)
+    before = await mysql.profile()
+    assert "index" not in str(compare(before, before).not_checked)
+    mysql.run("FLUSH TABLES")
+    (index_file,) = mysql.directory.glob("*/users.MYI")
+    index_file.write_bytes(index_file.read_bytes().replace(b"anna", b"zora"))
+    assert list_findings(compare(before, await mysql.profile(before))) == [(FindingKind.CHANGES_DATA, "users.*")]
+
+
+async def test_the_indexes_of_mysql_are_not_checked_without_time(
+    provide: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(profiling, "INDEX_CHECKS_S_MAX", 0.0)
     mysql = provide("mariadb")
     mysql.run("CREATE TABLE users (id int PRIMARY KEY)")
-    assert "the contents of MySQL indexes" in (await migrate(mysql, "")).not_checked
+    assert "users.*" in str((await migrate(mysql, "")).not_checked)

@@ -97,7 +97,7 @@ class PostgresqlDialect:
         constraints = await client.query(self.build_statement(WITH_TABLES + CONSTRAINTS), ConstraintRow)
         return Catalog(tables, columns, constraints)
 
-    async def check_indexes(self, client: Client, timeout_s: float) -> list[IndexRow]:
+    async def check_indexes(self, client: Client, catalog: Catalog, timeout_s: float) -> list[IndexRow]:
         """Check the indexes of the open database, after its tables have been read."""
         return await indexes.check_indexes(client, timeout_s)
 
