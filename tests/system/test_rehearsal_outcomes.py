@@ -162,6 +162,42 @@ def test_migration_may_outlast_its_health_check_as_in_a_real_rollout(stack: Stac
     assert report["outcome"] == "could not be rehearsed" and "deadline" in report["summary"]
 
 
+COMPUTING_SERVER = """
+import http.server, os, time
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        ends_at = time.thread_time() + (3.0 if self.path == "/" else 0.4)
+        while time.thread_time() < ends_at: pass
+        time.sleep(int(os.environ["HANG_S"]))
+        self.send_response(200)
+        self.end_headers()
+http.server.ThreadingHTTPServer(("", 8000), Handler).serve_forever()
+"""
+
+
+def test_busy_server_changes_no_outcome(stack: Stack) -> None:
+    def describe(**environment: str) -> dict[str, Any]:
+        check = {"test": "curl -fs localhost:8000/health", "interval": "5s", "timeout": "2s"}
+        command = ["python3", "-c", COMPUTING_SERVER]
+        web = {"image": "python:3", "init": True, "command": command, "healthcheck": check, "ports": ["8000"]}
+        return {"web": {**web, "cpuset": "0", "environment": environment, "volumes": ["data:/data"]}}
+
+    stack.cli(*write_deploy(stack, describe(HANG_S="0")))
+    # Beside this, a clone gets a ninth of its core.
+    hog = {"image": "python:3", "init": True, "command": "md5sum /dev/zero", "cpuset": "0", "cpu_shares": 2048}
+    hog_file = stack.directory / "hog.yaml"
+    hog_file.write_text(json.dumps({"services": {"hog": {**hog, "deploy": {"mode": "global"}}}}))
+    stack.cli("deploy", "hog", "--file", str(hog_file))
+    try:
+        harmless = rehearse(stack, describe(HANG_S="0", RELEASE="2"))
+        hanging = rehearse(stack, describe(HANG_S="3600"))
+    finally:
+        stack.cli("rm", "hog", "--yes")
+
+    assert (harmless["outcome"], hanging["outcome"]) == ("passed", "failed")
+    assert "1 GET request" in harmless["checked"]
+
+
 @contextmanager
 def serve_outside(lab: Cluster, directory: Path) -> Iterator[str]:
     """Serve a directory on the hosts' gateway, and yield its URL."""

@@ -33,7 +33,7 @@ from swarmlet.features.deployments.stages.awaited_data import await_rehearsal_da
 from swarmlet.features.deployments.temporary_clone import REPORT_DELAY_S
 from swarmlet.features.deployments.trial import Trial
 from swarmlet.features.deployments.undo.rollback_requests import changes_services, list_kept_services
-from swarmlet.features.rehearsals.activity import ActivityMeter
+from swarmlet.features.rehearsals.activity import ActivityMeter, measure_delay_share
 from swarmlet.features.rehearsals.core import comparison, verdicts
 from swarmlet.features.rehearsals.core.comparison import Measurement, format_names
 from swarmlet.features.rehearsals.core.differences import format_count
@@ -57,6 +57,7 @@ from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
+from swarmlet.node.contention import timeout_in_own_time
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.lifecycle import build_end
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
@@ -385,18 +386,28 @@ class _Rehearsal:
     async def _wait_until_settled(self, watch: LockWatch, usual: _Activity) -> str:
         """Wait for work that goes on after the tasks are healthy, and return the failure if they do not stay so."""
         deadline_s = max(spec.rollout.deadline_s for spec in self._new_specs.values())
-        began_at = time.monotonic()
+        try:
+            async with timeout_in_own_time(deadline_s, self._measure_delay):
+                await self._wait_until_quiet(watch, usual)
+        except TimeoutError:
+            cause = f"The release was still busy {format_duration(deadline_s)} after it had become healthy."
+            remedy = "If it migrates that long, raise its 'x-swarmlet: rollout: deadline'."
+            self.evidence.obstacles.append(f"{cause} {remedy}")
+            return ""
+        return await self._clone.wait_until_healthy()
+
+    async def _wait_until_quiet(self, watch: LockWatch, usual: _Activity) -> None:
         is_announced = False
-        while time.monotonic() - began_at < deadline_s:
+        while True:
             activity = await self._measure_activity(watch)
             if activity.cores < 2 * usual.cores + BUSY_CORES and activity.locked_s < 2 * usual.locked_s + BUSY_LOCK_S:
-                return await self._clone.wait_until_healthy()
+                return
             if not is_announced:
                 await self._log("waiting while the new release is busy")
                 is_announced = True
-        cause = f"The release was still busy {format_duration(deadline_s)} after it had become healthy."
-        self.evidence.obstacles.append(f"{cause} If it migrates that long, raise its 'x-swarmlet: rollout: deadline'.")
-        return ""
+
+    async def _measure_delay(self) -> float:
+        return await measure_delay_share(self._state, self._network, self._clone.name)
 
     async def _measure_usual_activity(self, watch: LockWatch) -> _Activity:
         """Return the current release's activity at rest. That of its start would make a migration look idle."""

@@ -35,6 +35,7 @@ from swarmlet.model.databases import looks_like_database
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.network.routing.stats_rpc import SAMPLED_URLS, SampleQuery
+from swarmlet.node.contention import timeout_in_own_time
 
 PORTS_MAX = 20
 ASSETS_MAX = 100
@@ -168,7 +169,7 @@ class _Browser:
                 responses[request] = await self._follow_redirects(request, accept)
 
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with timeout_in_own_time(timeout_s, self._client.measure_delay):
                 await run_all(*(fetch_pending() for _ in range(CONCURRENT_REQUESTS_MAX)))
         return responses
 

@@ -10,16 +10,18 @@ from contextlib import suppress
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from swarmlet._util.channel import run_with_background
+from swarmlet._util.channel import run_all, run_with_background
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.cluster.transport import PeerNetwork, RemoteError
 from swarmlet.dataplane.ingress.heads import RequestHead
 from swarmlet.dataplane.ingress.http1.upstream import HEAD_BYTES_MAX, HEAD_END, repair_response_head
 from swarmlet.errors import SwarmletError
+from swarmlet.features.rehearsals.activity import measure_delay_share
 from swarmlet.features.sessions.node_sessions import SESSION_RPC
 from swarmlet.model.ids import NO_NODE, StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness
+from swarmlet.node.contention import DelayMeter, timeout_in_own_time
 from swarmlet.node.exec.authorized import AuthorizedSessionRequest
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFailed, SessionFrame
 from swarmlet.node.exec.requests import ForwardRequest
@@ -109,6 +111,7 @@ class CloneClient:
         self._network = network
         self._clone = clone
         self._listen_deadlines: dict[str, float] = {}
+        self._postponed_at: dict[str, float] = {}
 
     def has_service(self, service: str) -> bool:
         """Return whether the clone is meant to run a service. Raises `CloneUnreachable` if the clone is gone."""
@@ -119,18 +122,32 @@ class CloneClient:
         return stored is not None and not stored.value.is_stopped and stored.value.spec.replicas != 0
 
     async def send(self, service: str, port: int, request: bytes, timeout_s: float) -> TaskResponse:
-        """Send a request once the service listens. Raises `SwarmletError` if its node cannot be reached."""
+        """Send a request once the service listens. Raises `SwarmletError` if its node cannot be reached.
+
+        The timeouts count the clone's own time.
+        """
         deadlines = self._listen_deadlines
         deadlines.setdefault(service, time.monotonic() + LISTEN_WAIT_S)
         while True:
+            began_at = time.monotonic()
             channel = _RequestChannel(request)
             if (task := self._find_ready_task(service)) is not None:
-                await run_with_background(channel.wait_for_response(timeout_s), self._forward(task, port, channel))
+                waiting = channel.wait_for_response(timeout_s, self.measure_delay)
+                await run_with_background(waiting, self._forward(task, port, channel))
             if channel.is_connected:
                 deadlines[service] = min(deadlines[service], time.monotonic() + OTHER_PORTS_WAIT_S)
             if channel.is_connected or time.monotonic() >= deadlines[service]:
                 return channel.response
-            await asyncio.sleep(LISTEN_POLL_S)
+            delay_share, _ = await run_all(self.measure_delay(), asyncio.sleep(LISTEN_POLL_S))
+            # Concurrent requests wait through the same delay, which must postpone the deadline only once.
+            now = time.monotonic()
+            delay_s = delay_share * (now - max(began_at, self._postponed_at.get(service, 0.0)))
+            deadlines[service] += delay_s
+            self._postponed_at[service] = now
+
+    async def measure_delay(self) -> float:
+        """Return the share of the next moment for which the clone waits for its turn."""
+        return await measure_delay_share(self._take_snapshot().state, self._network, self._clone)
 
     def _find_ready_task(self, service: str) -> Task | None:
         snapshot = self._take_snapshot()
@@ -180,15 +197,17 @@ class _RequestChannel:
         self._has_head = asyncio.Event()
         self._is_done = asyncio.Event()
 
-    async def wait_for_response(self, timeout_s: float) -> None:
+    async def wait_for_response(self, timeout_s: float, measure_delay: DelayMeter) -> None:
         """Wait for the response's head, and briefly for its body, which may never end."""
         try:
             await asyncio.wait_for(self._has_node_replied.wait(), NODE_TIMEOUT_S)
         except TimeoutError:
             raise CloneUnreachable("the clone's node does not respond") from None
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._has_head.wait(), timeout_s)
-            await asyncio.wait_for(self._is_done.wait(), BODY_WAIT_S)
+            async with timeout_in_own_time(timeout_s, measure_delay):
+                await self._has_head.wait()
+            async with timeout_in_own_time(BODY_WAIT_S, measure_delay):
+                await self._is_done.wait()
 
     def close(self) -> None:
         """Record the end of the connection."""

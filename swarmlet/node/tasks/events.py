@@ -114,6 +114,8 @@ class ProbeFinished(Struct, frozen=True):
     exit_code: int | None = None
     sample: StartupSample | None = None
     """The measurements that `RunProbe.sample` asked for."""
+    delay_share: float = 0.0
+    """After a failure in a temporary clone: the share of the time for which the node keeps that clone waiting."""
 
 
 class LeaseExtended(Struct, frozen=True):

@@ -12,7 +12,8 @@ A command that passes before Docker would first have run it makes the task healt
 soon (`rabbitmq-diagnostics ping`, `pg_isready` during `initdb`), and Compose files rely on Docker's delay. The command
 runs again at Docker's time, and dependent tasks wait for that.
 
-A probe that could not run, for example during an engine outage, does not count.
+A probe that could not run, for example during an engine outage, does not count. Nor does the time for which a busy node
+keeps a temporary clone waiting.
 """
 
 from enum import StrEnum
@@ -144,8 +145,10 @@ class HealthTracker:
         self._failures = 0
         self._ever_passed = False
         self._began_at = now
+        self._last_result_at = now
+        self._is_delayed = False
         self._count_failures_from = now
-        """Until the first success, a failure before this time does not count towards `retries`."""
+        """Until the first success, or while delayed, a failure before this time does not count towards `retries`."""
         self._provisional_until = now
         """When Docker would first run the check. A success before this time sets `is_early`."""
 
@@ -191,10 +194,13 @@ class HealthTracker:
         """Return for how many seconds the task has been continuously healthy."""
         return 0.0 if self.healthy_since is None else now - self.healthy_since
 
-    def record_probe_result(self, verdict: ProbeVerdict, message: str, now: float) -> None:
-        """Record a probe result and schedule the next probe."""
+    def record_probe_result(self, verdict: ProbeVerdict, message: str, now: float, delay_share: float = 0.0) -> None:
+        """Record a probe result and schedule the next probe. `delay_share` is that of `contention`."""
         assert self.check is not None
         self._attempts += 1
+        self._count_failures_from += delay_share * (now - self._last_result_at)
+        self._last_result_at = now
+        self._is_delayed = delay_share > 0
         match verdict:
             case ProbeVerdict.PASSED:
                 self._record_success(now)
@@ -234,9 +240,10 @@ class HealthTracker:
         """Return whether a failure counts towards `retries`.
 
         Before the first success, none counts in the start period and at most one counts per `interval_s`. Otherwise the
-        fast probing of a starting task would fail it sooner than Docker would.
+        fast probing of a starting task would fail it sooner than Docker would. The same holds while the node keeps
+        the task waiting, and that time is left out.
         """
-        if self._ever_passed:
+        if self._ever_passed and not self._is_delayed:
             return True
         if now < self._count_failures_from:
             return False

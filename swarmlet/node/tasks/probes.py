@@ -16,9 +16,12 @@ import time
 from contextlib import suppress
 from http.client import responses
 
+from msgspec.structs import replace
+
 from swarmlet.cluster.transport.proxy_protocol import LOCAL_HEADER
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.spec import CommandProbe, HttpProbe, TcpProbe
+from swarmlet.node.contention import SLOWDOWN_MAX, DelayMeter, timeout_in_own_time
 from swarmlet.node.runtime.interface import (
     LOOPBACK,
     PROBE_DSCP,
@@ -74,6 +77,21 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
         verdict = ProbeVerdict.INCONCLUSIVE
         message = f"this node's agent stalled for {loop_lags_s[0]:.1f} s"
     return ProbeFinished(request.run, verdict, message, request.readiness, "\n".join(output).strip(), exit_code)
+
+
+async def run_patient_probe(
+    request: RunProbe, runtime: Runtime, margin_s: float, measure_delay: DelayMeter
+) -> ProbeFinished:
+    """Run a probe whose timeout counts only its task's own time, and report the task's delay with a failure."""
+    try:
+        async with timeout_in_own_time(request.timeout_s, measure_delay):
+            result = await run_probe(replace(request, timeout_s=SLOWDOWN_MAX * request.timeout_s), runtime, margin_s)
+    except TimeoutError:
+        message = f"no result within {request.timeout_s:g} s"
+        return ProbeFinished(request.run, ProbeVerdict.FAILED, message, request.readiness)
+    if result.verdict is not ProbeVerdict.FAILED:
+        return result
+    return replace(result, delay_share=await measure_delay())
 
 
 async def _probe_command(

@@ -74,7 +74,7 @@ class CurrentRun:
 
     def record_probe(self, tracker: HealthTracker, result: ProbeFinished, now: float) -> None:
         """Record the result of a probe of `health` or `readiness`."""
-        tracker.record_probe_result(result.verdict, result.message, now)
+        tracker.record_probe_result(result.verdict, result.message, now, result.delay_share)
         # The readiness checks are passed one after another. The last one stays in place and keeps running.
         if tracker is self.readiness and tracker.health is Health.HEALTHY:
             self._begin_next_readiness_check(now)

@@ -27,6 +27,7 @@ from swarmlet.model.observed import ObservedState, Phase, TaskStatus
 from swarmlet.model.placeholders import build_task_variables, expand_placeholders
 from swarmlet.model.spec import Probe, TaskTemplate
 from swarmlet.model.state import ClusterState
+from swarmlet.node import contention
 from swarmlet.node.coalesced_calls import SharedContainerLister, SharedImagePuller
 from swarmlet.node.devices import DeviceAllocator
 from swarmlet.node.engine_damage import EngineDamageMonitor
@@ -49,7 +50,7 @@ from swarmlet.node.tasks import events
 from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.machine import TaskStateMachine
 from swarmlet.node.tasks.private_values import redact_event
-from swarmlet.node.tasks.probes import run_probe
+from swarmlet.node.tasks.probes import run_patient_probe, run_probe
 from swarmlet.node.tasks.startup_samples import take_sample
 from swarmlet.node.tasks.state import LocalTaskState
 
@@ -361,6 +362,17 @@ class TaskRunner:
             case _:
                 self._operation = group.create_task(self._run_operation_and_report(effect))
 
+    async def _probe(self, request: events.RunProbe) -> events.ProbeFinished:
+        """Run a probe. A temporary clone yields to production, so a busy node must not make it unhealthy."""
+        context = self._context
+        state = context.hooks.state()
+        margin_s = context.settings.query_timeout_s
+        if self.task is None or not state.is_temporary_clone(stack_of(self.task.service)):
+            return await run_probe(request, context.runtime, margin_s)
+        task_ids = contention.list_local_tasks(state, context.node_id, stack_of(self.task.service))
+        measure_delay = partial(contention.measure_delay_share, context.runtime, task_ids)
+        return await run_patient_probe(request, context.runtime, margin_s, measure_delay)
+
     async def _run_probe(self, request: events.RunProbe) -> None:
         """Run a probe and send its result to the state machine. An error of the agent makes the result inconclusive."""
         started_at = self._context.clock()
@@ -368,7 +380,7 @@ class TaskRunner:
         try:
             if self.task is not None:
                 request = replace(request, probe=await self._context.hooks.provide_probe(self.task, request.probe))
-            result = await run_probe(request, self._context.runtime, self._context.settings.query_timeout_s)
+            result = await self._probe(request)
             # A failure is excused only if the container was frozen for a notable part of the probe. If any overlap
             # excused it, a service that is frozen for snapshots every few seconds could hang unnoticed.
             frozen_s = self.frozen_time.total_s - frozen_before_s
@@ -376,7 +388,8 @@ class TaskRunner:
             if result.verdict is ProbeVerdict.FAILED and frozen_s > FROZEN_FRACTION_MAX * took_s:
                 message = "it was frozen for a snapshot"
                 result = events.ProbeFinished(request.run, ProbeVerdict.INCONCLUSIVE, message, request.readiness)
-            if result.verdict is ProbeVerdict.FAILED and request.sample is not None:
+            # A task that is kept waiting would look idle in a sample.
+            if result.verdict is ProbeVerdict.FAILED and request.sample is not None and not result.delay_share:
                 task_id = self._machine.task_id
                 sample = await take_sample(request.sample, task_id, request.container, self._context.runtime)
                 result = replace(result, sample=sample)
