@@ -58,6 +58,8 @@ class VolumeOptions(FrozenModel):
     """Failover is automatic only if it loses at most this many seconds of writes. `lease_s` counts as part of them."""
     lease_s: float = Field(default=LEASE_S, ge=LEASE_MIN_S, le=LEASE_S)
     """The longest that a writer may run without the leader's confirmation, and thus the wait before a failover."""
+    confirms_writes: bool = True
+    """Whether the ingress holds the response to a write until a replica has the volume's data."""
     backup: BackupPolicy | None = None
     is_left_out_of_backups: bool = False
     """Leave this volume out of its stack's backups."""
@@ -149,6 +151,8 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     options: VolumeOptions = VolumeOptions()
     replica_nodes: tuple[NodeId, ...] = ()
     """The nodes that should hold a replica, without the primary."""
+    synced_replicas: tuple[NodeId, ...] = ()
+    """The replica nodes that have every write which the ingress has acknowledged. Only they are promoted unasked."""
     operation: PublicName = ""
     """The id of the operation in progress. A volume takes part in at most one at a time."""
     lock: EncryptedText = ""

@@ -151,6 +151,8 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "HostPorts.bound_addresses": VersionedFeature(4, "shared port numbers", instead=DowngradeAction.DEFAULT),
     "ScannerState.version_note": VersionedFeature(4, "notes on grype", instead=DowngradeAction.DEFAULT),
     "RepositoryWatch.channels": VersionedFeature(4, "pre-releases", instead=DowngradeAction.DEFAULT),
+    "VolumeOptions.confirms_writes": VersionedFeature(5, "confirm_writes"),
+    "Volume.synced_replicas": VersionedFeature(5, "confirmed writes"),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 
