@@ -51,8 +51,8 @@ class Stack:
     def __init__(self, cluster: Cluster, name: str, directory: Path) -> None:
         self.cluster, self.name, self.directory = cluster, name, directory
 
-    def cli(self, *argv: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        return self.cluster.alive()[0].cli(*argv, check=check, timeout_s=3 * WITHIN_S)
+    def cli(self, *argv: str, check: bool = True, timeout_s: float = 3 * WITHIN_S) -> subprocess.CompletedProcess[str]:
+        return self.cluster.alive()[0].cli(*argv, check=check, timeout_s=timeout_s)
 
     def deploy(
         self, services: dict[str, Any], *options: str, check: bool = True, verb: str = "deploy", **volumes: Any

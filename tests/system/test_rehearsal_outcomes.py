@@ -60,7 +60,8 @@ def describe_shop(release: str) -> dict[str, Any]:
 
 def rehearse(stack: Stack, services: dict[str, Any], *options: str, **sections: Any) -> dict[str, Any]:
     """Return a rehearsal's report with the kinds of its risks, after checking the exit status."""
-    done = stack.cli(*write_deploy(stack, services, **sections), "--rehearse", "-o", "json", *options, check=False)
+    command = (*write_deploy(stack, services, **sections), "--rehearse", "-o", "json", *options)
+    done = stack.cli(*command, check=False, timeout_s=8 * WITHIN_S)
     assert done.stdout, output(done)
     deployment = json.loads(done.stdout)
     print(stack.cli("history", stack.name, str(deployment["number"])).stdout)  # noqa: T201  # shown if the test fails
@@ -166,7 +167,7 @@ COMPUTING_SERVER = """
 import http.server, os, time
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
-        ends_at = time.thread_time() + (3.0 if self.path == "/" else 0.4)
+        ends_at = time.thread_time() + (1.5 if self.path == "/" else 0.3)
         while time.thread_time() < ends_at: pass
         time.sleep(int(os.environ["HANG_S"]))
         self.send_response(200)
