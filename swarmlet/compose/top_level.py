@@ -144,11 +144,15 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
 
     model = VolumeOptions
     replicas = key(integer(1, VOLUME_COPIES_MAX), _DEFAULT_VOLUME_OPTIONS.replicas)
-    """Nodes that hold a copy: 1 (the default) to 3. Replication is asynchronous."""
+    """Nodes that hold a copy: 1 (the default) to 3."""
+    confirms_writes = key(boolean, True, name="confirm_writes")
+    """`false` lets the ingress answer a write before [the other copies have it](../guides/volumes.md#confirmed-writes).
+    That is faster, but a failover then loses the last seconds.
+    """
     sync_interval_s = key(
         duration_at_least(duration, 1.0), _DEFAULT_VOLUME_OPTIONS.sync_interval_s, name="sync_interval"
     )
-    """How often changes are sent to the other copies. Default: 5s."""
+    """How often changes are sent to the other copies, unless a response waits for them. Default: 5s."""
     max_lag_s = key(duration, _DEFAULT_VOLUME_OPTIONS.max_lag_s, name="max_lag")
     """Fail over automatically only if at most this period of writes is lost, including the lease. Default: 60s."""
     lease_s = key(lease_duration, _DEFAULT_VOLUME_OPTIONS.lease_s, name="lease")
@@ -187,7 +191,7 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
             for name in ("snapshot_interval", "keep_snapshots"):
                 self.warn(WarningKind.BTRFS_SETTING, name, "has no effect on a plain directory, write 'btrfs: true'")
         if self.replicas == 1:
-            for name in ("sync_interval", "max_lag"):
+            for name in ("sync_interval", "max_lag", "confirm_writes"):
                 self.warn(
                     WarningKind.REPLICATION_SETTING,
                     name,

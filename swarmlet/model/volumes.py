@@ -94,6 +94,8 @@ class DataLoss(FrozenModel):
     since: float
     until: float
     former_node: NodeId
+    spares_confirmed_writes: bool = False
+    """Whether the promoted replica had every write that the ingress had acknowledged."""
 
 
 class Delivery(FrozenModel):
@@ -153,6 +155,8 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     """The nodes that should hold a replica, without the primary."""
     synced_replicas: tuple[NodeId, ...] = ()
     """The replica nodes that have every write which the ingress has acknowledged. Only they are promoted unasked."""
+    sync_generation: int = 0
+    """Counts the primary's changes of `synced_replicas`, so that a delayed one cannot replace a later one."""
     operation: PublicName = ""
     """The id of the operation in progress. A volume takes part in at most one at a time."""
     lock: EncryptedText = ""

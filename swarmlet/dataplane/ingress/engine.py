@@ -27,6 +27,7 @@ from swarmlet.dataplane.ingress.http2.library import PACKAGE_NAME, LibraryUnavai
 from swarmlet.dataplane.ingress.matching import RuleIndex
 from swarmlet.dataplane.ingress.mirror import Mirror, MirroredRequest, RequestCopy
 from swarmlet.dataplane.ingress.outcome_counter import TIMED_BODY_BYTES_MAX, ShapeOutcomes
+from swarmlet.dataplane.ingress.output_gate import OutputGate
 from swarmlet.dataplane.ingress.passthrough import PassthroughRules
 from swarmlet.dataplane.ingress.policies import redirect_to_https
 from swarmlet.dataplane.ingress.pools import PoolResources, UpstreamPool
@@ -89,7 +90,10 @@ class Ingress:
             proxy.tasks, self.scope, descriptor_quota, proxy.memory, proxy.counters, self.upstreams
         )
         trusted = [ip_network(network) for network in setup.trusted_proxies]
-        self._context = ExchangeContext(self._match_rule, self._record_request, trusted, self.canaries, self.scope)
+        gate = OutputGate(setup.node, self.scope)
+        self._context = ExchangeContext(
+            self._match_rule, self._record_request, trusted, self.canaries, self.scope, gate
+        )
         self._version: StateVersion | None = None
         self._dispatchers: dict[Rule, RuleDispatcher] = {}
         self._index: RuleIndex[RuleDispatcher] = RuleIndex(())

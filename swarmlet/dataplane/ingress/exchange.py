@@ -7,6 +7,7 @@
 - A task that responds to nothing until a request times out or is abandoned is avoided for a while. After a timeout, a
   safe request is retried once on another task.
 - A client that expects a 100 response gets it from the ingress if its task sends none in time.
+- The response to a write may be held by the `output_gate`.
 - After a 101 response, raw bytes are relayed until both sides have closed.
 """
 
@@ -27,6 +28,7 @@ from swarmlet.dataplane.ingress.compression import COMPRESSOR_BYTES, Compressor
 from swarmlet.dataplane.ingress.forwarding import ClientInfo, ForwardingInfo, Networks, resolve_forwarding
 from swarmlet.dataplane.ingress.heads import Fields, RequestHead, ResponseHead, has_body, measure_fields
 from swarmlet.dataplane.ingress.mirror import RequestCopy
+from swarmlet.dataplane.ingress.output_gate import HeldResponse, OutputGate, Volumes
 from swarmlet.dataplane.ingress.policies import body_too_large_reply
 from swarmlet.dataplane.ingress.replies import (
     INVALID_RESPONSE,
@@ -54,6 +56,7 @@ CONTINUE_AFTER_S = 1.0
 """How long a task has to answer `Expect: 100-continue`, as in Traefik. Some ignore it, and some clients never go on."""
 SWITCHING_PROTOCOLS = 101
 FINAL_STATUS_MIN = 200
+SERVER_ERROR_STATUS_MIN = 500
 NEVER = float("inf")
 EXCHANGE_BYTES = 10 << 10
 """The estimated memory of the Python objects of one request, including its stream and its asyncio task."""
@@ -147,6 +150,7 @@ class ExchangeContext(Struct):
     trusted_proxies: Networks
     canaries: CanaryCounter
     scope: TaskScope
+    gate: OutputGate
     http2_problem: str = ""
 
 
@@ -186,8 +190,10 @@ class HttpExchange:
         "_has_sent_body",
         "_has_sent_continue",
         "_head_bytes",
+        "_held",
         "_is_request_complete",
         "_peer",
+        "_releasing",
         "_request_body_bytes",
         "_response_deadline",
         "_sent_at",
@@ -269,6 +275,8 @@ class HttpExchange:
         self._sent_at = NEVER
         """When the complete request was sent to the task."""
         self._compressor: Compressor | None = None
+        self._held: HeldResponse | None = None
+        self._releasing: asyncio.Task[None] | None = None
         self._subrequest: HttpExchange | None = None
         """The latest request to an auth service on behalf of this request."""
         self.copy: RequestCopy | None = None
@@ -313,6 +321,8 @@ class HttpExchange:
             size_bytes += self._upstream.measure_memory()
         if self._compressor is not None:
             size_bytes += COMPRESSOR_BYTES
+        if self._held is not None:
+            size_bytes += self._held.size_bytes
         if self.copy is not None:
             size_bytes += len(self.copy.body)
         if self._subrequest is not None:
@@ -360,7 +370,7 @@ class HttpExchange:
         if self._upstream is not None:
             self._has_sent_body = True
             self._upstream.write(data)
-        elif not self.is_finished:
+        elif not self.is_finished and self._held is None:
             self._buffered_body += data
             self._downstream.pause_reading()
 
@@ -378,6 +388,12 @@ class HttpExchange:
 
     def set_response_backpressure(self, is_full: bool) -> None:
         """Pause or resume reading the response, depending on whether the client's buffer is full."""
+        if self._held is not None:
+            self._held.set_client_full(is_full)
+        else:
+            self._pause_response(is_full)
+
+    def _pause_response(self, is_full: bool) -> None:
         if self._upstream is not None:
             _set_backpressure(self._upstream, is_full)
 
@@ -486,14 +502,28 @@ class HttpExchange:
                 if self._compressor is not None:
                     self.account.charge_later(COMPRESSOR_BYTES)
             head.fields += self._auth_cookies
+            if self.rule is not None and self.rule.rule.gated_volumes and self._may_acknowledge_write(head):
+                self._held = HeldResponse(head, self._downstream, self._pause_response)
+                self._releasing = self.spawn_step(self._release(self._held, self.rule.rule.gated_volumes))
+                return
         self._downstream.respond(head)
+
+    def _may_acknowledge_write(self, head: ResponseHead) -> bool:
+        """Return whether a client may conclude from a response that data is stored. Even "already exists" says so."""
+        return self.request.method not in SAFE_METHODS and FINAL_STATUS_MIN <= head.status < SERVER_ERROR_STATUS_MIN
+
+    async def _release(self, held: HeldResponse, volumes: Volumes) -> None:
+        trailers = await held.release(self._context.gate, volumes, self.started_at)
+        self._releasing = None
+        self._finish()
+        self._downstream.end(trailers)
 
     def on_response_body(self, data: bytes) -> None:
         """Forward a chunk of the response body to the client."""
         if self._compressor is not None and data:
             data = self._compressor.compress(data)
         self.sent_bytes += len(data)
-        self._downstream.write(data)
+        (self._held or self._downstream).write(data)
 
     def flush_response(self) -> None:
         """Send buffered response data to the client."""
@@ -506,9 +536,12 @@ class HttpExchange:
             self._downstream.end([])
             return
         if self._compressor is not None:
-            self._downstream.write(self._compressor.finish())
+            (self._held or self._downstream).write(self._compressor.finish())
             self._compressor = None
         self._upstream = None
+        if self._held is not None:
+            self._held.end(trailers)
+            return
         self._finish()
         self._downstream.end(trailers)
 
@@ -559,7 +592,6 @@ class HttpExchange:
     def spawn_connect(self, coroutine: Coroutine[object, None, None]) -> None:
         """Connect to a task in the background, and send the client an error response if that fails."""
         self._connecting = self.spawn_step(coroutine)
-        self._connecting.add_done_callback(lambda _: coroutine.close())  # it may be cancelled before it starts
 
     def spawn_step(self, coroutine: Coroutine[object, None, None]) -> asyncio.Task[None]:
         """Run a slow step of the request in the background, and send the client an error response if it fails."""
@@ -573,7 +605,9 @@ class HttpExchange:
                 log.exception("request_failed", request=self.request_id)
                 self.send_local_reply(IngressGeneratedResponse(500, "see this node's log for details"))
 
-        return self._context.scope.spawn(run_and_report_errors())
+        task = self._context.scope.spawn(run_and_report_errors())
+        task.add_done_callback(lambda _: coroutine.close())  # it may be cancelled before it starts
+        return task
 
     async def _authenticate_and_forward(self, rule: ActiveRule, forwarded: ForwardingInfo) -> None:
         """Check the password and the auth services, then forward the request. Raises `IngressGeneratedResponse`."""
@@ -646,7 +680,7 @@ class HttpExchange:
         if self.is_finished:
             return
         has_response_started = self.status >= FINAL_STATUS_MIN or self.status == SWITCHING_PROTOCOLS
-        if has_response_started:
+        if has_response_started and (self._held is None or self._held.has_sent_head):
             self._abort_upstream()
             self._downstream.reset()
             return
@@ -679,6 +713,10 @@ class HttpExchange:
         self._response_deadline = NEVER
         self._buffered_body.clear()
         self._connecting = None
+        self._held = None
+        if self._releasing is not None:
+            self._releasing.cancel()
+            self._releasing = None
         if not self._is_request_complete:
             self.copy = None
         self._context.on_finished(self)

@@ -6,6 +6,7 @@ last, with a default that preserves the previous behavior (`table.trim_default_f
 
 from typing import NamedTuple
 
+from swarmlet.dataplane.protocol.confirmations import GatedVolume
 from swarmlet.model.ids import HIDDEN_PATH, ServiceId, stack_of
 
 ANY_HOST = "*"
@@ -115,6 +116,8 @@ class Rule(NamedTuple):
     """The store revision at which the stack was created, which tells it from an earlier stack of the same name."""
     is_path_private: bool = False
     """The path may be a credential."""
+    gated_volumes: tuple[GatedVolume, ...] = ()
+    """The volumes whose replicas must have a request's writes before its response is sent (`output_gate`)."""
 
     @property
     def shown_path(self) -> str:

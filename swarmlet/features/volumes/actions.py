@@ -1,6 +1,7 @@
 """Carry out actions on this node's copies of volumes, such as replicating, moving, restoring and sealing them."""
 
 import asyncio
+import secrets
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, asynccontextmanager, nullcontext
@@ -8,9 +9,9 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-from swarmlet._util.channel import run_with_background
+from swarmlet._util.channel import run_all, run_with_background
 from swarmlet.errors import SwarmletError
-from swarmlet.features.volumes.calls import FETCH_DATA, FETCH_DEPLOY_SNAPSHOT, FETCH_REPLICA, VolumeCalls
+from swarmlet.features.volumes.calls import FETCH_DATA, FETCH_DEPLOY_SNAPSHOT, FETCH_REPLICA, FETCH_ROUND, VolumeCalls
 from swarmlet.features.volumes.copying import PASSES_MAX, QUICK_PASS_S, Progress
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import Action, ActionKind, find_replicated_group
@@ -19,6 +20,7 @@ from swarmlet.features.volumes.errors import PermanentError, StorageError
 from swarmlet.features.volumes.restorers import Restorers
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
 from swarmlet.features.volumes.storage.copies import Copy
+from swarmlet.features.volumes.storage.replication import SyncOffer
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.features.volumes.writers import Writers
@@ -65,8 +67,8 @@ class ActionRunner:
         self._guard_transfer = guard_transfer
         self.writers = writers
 
-    async def run(self, action: Action, assignment: Assignment, progress: Progress) -> None:
-        """Run an action on a volume that the cluster knows. Raises `SwarmletError`."""
+    async def run(self, action: Action, assignment: Assignment, progress: Progress) -> float:
+        """Run an action on a known volume, and return how long its primary postponed it. Raises `SwarmletError`."""
         store = self._store
         volume = assignment.volume
         operation = assignment.operation
@@ -92,10 +94,13 @@ class ActionRunner:
                 await store.keep_stale_data(volume.ref, origin.id if origin else "")
             case ActionKind.DISCARD_SYNC_SNAPSHOTS:
                 await store.discard_sync_snapshots(volume.id)
+            case ActionKind.REPLICATE if assignment.is_gated:
+                return await self._fetch_round(assignment, progress)
             case _:
                 is_full_copy = _is_full_copy(action, volume, operation)
                 async with self._claim_transfer_slot(volume.stack) if is_full_copy else nullcontext():
                     await self._guard_transfer(volume, self._transfer(action, assignment, progress))
+        return 0.0
 
     async def fetch_deploy_snapshot(self, volume: Volume, name: str) -> None:
         """Fetch one of the primary's snapshots into this node's replica. Raises `SwarmletError`."""
@@ -163,6 +168,20 @@ class ActionRunner:
         name = await self._fetch_replica(first, ids, progress, group=other_refs)
         for member in others:
             await self._fetch_replica(member, ids, progress, name=name)
+
+    async def _fetch_round(self, assignment: Assignment, progress: Progress) -> float:
+        """Fetch a gated group's next round, and return how long the primary waited before it took the snapshots."""
+        group = find_replicated_group(assignment)
+        ids = _ids_of(assignment.group)
+        fields = {"name": secrets.token_hex(8), "group": tuple(member.ref for member in group)}
+
+        async def fetch(volume: Volume) -> SyncOffer:
+            receive = partial(self._store.receive_round, volume.ref, group=ids, progress=progress)
+            return await self._calls.connect(volume.node, FETCH_ROUND, volume.ref, receive, **fields)
+
+        began_at = time.monotonic()
+        offers: list[SyncOffer] = await run_all(*map(fetch, group))
+        return min(offers[0].waited_s, time.monotonic() - began_at)
 
     async def _begin_incoming(self, volume: Volume, operation: VolumeOperation) -> None:
         """Create the empty copy that an operation will fill, for the volume's next epoch."""

@@ -49,6 +49,25 @@ class SetRequest(FrozenModel):
     """For a point in time: its volumes on all nodes."""
 
 
+class ConfirmRequest(FrozenModel):
+    """The request to confirm the writes so far to some volumes of one primary."""
+
+    volumes: tuple[VolumeRef, ...]
+    revision: int
+    """The caller's store revision."""
+    age_s: float = Field(allow_inf_nan=False)
+    """How long ago the first of those writes may have happened."""
+
+
+class SyncChange(FrozenModel):
+    """A primary's request to record other replicas as in sync."""
+
+    ref: VolumeRef
+    generation: int
+    """The `sync_generation` that it replaces."""
+    nodes: tuple[NodeId, ...]
+
+
 class SnapshotCost(FrozenModel):
     """A node's answer to `ESTIMATE_SNAPSHOT`. `SnapshotEstimate` describes the fields."""
 
@@ -81,11 +100,16 @@ class UnloggedTables(FrozenModel):
 # A member may fetch a volume only if an operation or a replica assignment sends it there.
 FETCH_DATA = DuplexRpc("volume.fetch-data", VolumeRequest, TrustLevel.MEMBER)
 FETCH_REPLICA = DuplexRpc("volume.fetch-replica", VolumeRequest, TrustLevel.MEMBER)
+FETCH_ROUND = DuplexRpc("volume.fetch-round", VolumeRequest, TrustLevel.MEMBER)
+"""Waits for the next round of a gated group. `name` is the same for all volumes of that round, which `group` lists."""
 FETCH_DEPLOY_SNAPSHOT = DuplexRpc("volume.fetch-deploy-snapshot", VolumeRequest, TrustLevel.MEMBER)
 FETCH_SNAPSHOT = StreamRpc("volume.fetch-snapshot", VolumeRequest, bytes, TrustLevel.MEMBER, STALL_TIMEOUT_S)
 # A node follows these only if its committed state makes the caller the coordinator of that set.
 CAPTURE_SET = DuplexRpc("volume.capture-set", SetRequest, TrustLevel.MEMBER)
 TAKE_POINT = DuplexRpc("volume.take-point", SetRequest, TrustLevel.MEMBER)
+# Any node may be where a request enters. The leader accepts changes only from a volume's primary.
+CONFIRM_WRITES = Rpc("volume.confirm-writes", ConfirmRequest, EMPTY, TrustLevel.MEMBER, timeout_s=25.0)
+RECORD_SYNC = Rpc("volume.record-sync", list[SyncChange], EMPTY, TrustLevel.MEMBER, timeout_s=5.0)
 # Voters call these for API users.
 UPLOAD = DuplexRpc("volume.upload", VolumeRequest, TrustLevel.VOTER)
 EXPORT = StreamRpc("volume.export", VolumeRequest, bytes, TrustLevel.VOTER, STALL_TIMEOUT_S)

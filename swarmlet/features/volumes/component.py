@@ -18,6 +18,7 @@ from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.confinement.containers import CopyContainers
 from swarmlet.features.volumes.confinement.reports import LimitReports
 from swarmlet.features.volumes.confinement.space import CopySpace
+from swarmlet.features.volumes.gate_server import GateServer
 from swarmlet.features.volumes.interfaces import ContainerLimits, HostPaths, RestoreSources, Sandbox, VolumeFiles
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.mounts.mounter import VolumeMounter
@@ -25,6 +26,7 @@ from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.restorers import Restorers
+from swarmlet.features.volumes.rounds import RoundKeeper
 from swarmlet.features.volumes.server import VolumeServer
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
 from swarmlet.features.volumes.snapshots.collector import SnapshotCollector
@@ -84,7 +86,10 @@ class VolumesComponent(AgentComponent):
         self._points = PointTaker(cluster.consensus, cluster.network, self._copies, sets)
         self._collector = SnapshotCollector(cluster.consensus, self._copies, self._points)
         self._space = SnapshotSpace(cluster.consensus, self._copies, self._copy_space)
-        VolumeServer(cluster.consensus, cluster.network, self._copies, self._space)  # registers its RPC handlers
+        self._rounds = RoundKeeper(cluster.consensus, cluster.membership, cluster.network, self._copies.is_current)
+        self._gate = GateServer(cluster.consensus, cluster.network, self._copies.is_current)
+        # It registers its RPC handlers.
+        VolumeServer(cluster.consensus, cluster.network, self._copies, self._space, self._rounds)
         _provide_interfaces(agent, self._store, self._store, restorers, self._copy_containers, self._stager)
 
     def build_mounter(self, value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]]) -> VolumeMounter:
@@ -110,6 +115,8 @@ class VolumesComponent(AgentComponent):
     def loops(self) -> list[Loop]:
         return [
             self._copies.run,
+            self._rounds.run,
+            self._gate.run,
             self._collector.run,
             self._space.run,
             self._points.run,

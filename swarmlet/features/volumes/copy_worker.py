@@ -241,7 +241,8 @@ class CopyWorker:
                 if action.kind is ActionKind.DELETE:
                     await context.store.delete(self._id)
                 else:
-                    await context.runner.run(action, assignment, partial(self._record_progress, action.name))
+                    progress = partial(self._record_progress, action.name)
+                    started_at += await context.runner.run(action, assignment, progress)
             except Exception as error:  # one volume's failure must not stop the agent
                 is_expected = isinstance(error, SwarmletError)
                 cause = str(error) if is_expected else repr(error)

@@ -105,6 +105,8 @@ class DataLossView(ApiModel):
     since: float
     until: float
     former_node: str
+    spares_confirmed_writes: bool = False
+    """Whether every write that the ingress had acknowledged was kept."""
 
 
 class VolumeView(ApiModel):

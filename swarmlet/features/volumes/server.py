@@ -5,7 +5,7 @@ assignment sends that volume to the caller. The other methods are for voters, wh
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 from functools import partial
 
@@ -18,11 +18,12 @@ from swarmlet.features.volumes.calls import DatabaseVersion, SnapshotCost, Volum
 from swarmlet.features.volumes.core.assignments import may_fetch_data, may_fetch_deploy_snapshot, may_fetch_snapshot
 from swarmlet.features.volumes.errors import TransferFailed
 from swarmlet.features.volumes.local_copies import LocalCopies
+from swarmlet.features.volumes.rounds import RoundKeeper
 from swarmlet.features.volumes.snapshots.space import SnapshotSpace
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volume_claims import find_initializing_volumes
-from swarmlet.model.volumes import RestoreSourceKind
+from swarmlet.model.volumes import RestoreSourceKind, VolumeRef
 
 CATCH_UP_TIMEOUT_S = 10.0
 VERSION_READER = "swarmlet.features.volumes.version_reader"
@@ -31,13 +32,17 @@ VERSION_READER = "swarmlet.features.volumes.version_reader"
 class VolumeServer:
     """Serves this node's copies to other nodes."""
 
-    def __init__(self, consensus: Consensus, network: PeerNetwork, copies: LocalCopies, space: SnapshotSpace) -> None:
+    def __init__(
+        self, consensus: Consensus, network: PeerNetwork, copies: LocalCopies, space: SnapshotSpace, rounds: RoundKeeper
+    ) -> None:
+        self._rounds = rounds
         self._space = space
         self._consensus = consensus
         self._copies = copies
         self._store = copies.context.store
         network.serve(calls.FETCH_DATA, self._send_data)
         network.serve(calls.FETCH_REPLICA, self._send_replica)
+        network.serve(calls.FETCH_ROUND, self._send_round)
         network.serve(calls.FETCH_DEPLOY_SNAPSHOT, self._send_deploy_snapshot)
         network.serve(calls.FETCH_SNAPSHOT, self._send_snapshot)
         network.serve(calls.UPLOAD, self._receive_upload)
@@ -74,8 +79,16 @@ class VolumeServer:
         await self._accept_fetch(caller, request, channel)
         # The first request of a replication round names no snapshot, and gets new ones for the whole group. Older ones
         # are never reused, because the caller measures its lag from the time of its request.
-        name = request.name or await self._take_sync_snapshots(caller, request)
+        name = request.name or await self._take_sync_snapshots(caller, (request.ref, *request.group))
         await self._store.send_replica(request.ref, channel, caller, name)
+
+    async def _send_round(self, caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
+        if request.ref not in request.group:
+            raise _refusal(request, caller)
+        await self._accept_fetch(caller, request, channel)
+        with self._rounds.join(caller, request.name, request.ref, request.group) as round_:
+            begin = partial(round_.begin, partial(self._take_sync_snapshots, caller, request.group))
+            await self._store.send_round(request.ref, channel, caller, begin, round_)
 
     async def _send_deploy_snapshot(self, caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
         await self._catch_up(request)
@@ -85,10 +98,9 @@ class VolumeServer:
         await channel.accept()
         await self._store.send_snapshot_to_replica(request.ref, channel, request.name)
 
-    async def _take_sync_snapshots(self, caller: NodeId, request: VolumeRequest) -> str:
+    async def _take_sync_snapshots(self, caller: NodeId, refs: Sequence[VolumeRef]) -> str:
         """Snapshot the requested volumes at one instant for replication, and return the snapshots' name."""
         state = self._consensus.replica.state
-        refs = (request.ref, *request.group)
         volumes = {ref: state.volumes[ref.name].value for ref in refs if ref.name in state.volumes}
 
         # A copy of a database that is still initializing cannot be recovered. A move may take one anyway, because it
@@ -97,7 +109,7 @@ class VolumeServer:
         is_move = any(operation and operation.target == caller for operation in operations)
         ids = [ref.id for ref in refs]
         if not is_move and find_initializing_volumes(state).intersection(ids):
-            raise TransferFailed(f"the services of volume {request.ref.name} have not finished their first start")
+            raise TransferFailed(f"the services of volume {refs[0].name} have not finished their first start")
 
         # The caller counts as a replica node even if it is only the target of a move.
         replica_nodes_by_ref = {ref: {caller, *volume.replica_nodes} for ref, volume in volumes.items()}

@@ -19,6 +19,7 @@ import structlog
 
 from swarmlet._util.syscalls import memfd_create
 from swarmlet.dataplane.launch import build_command_line, build_environment, prepare_handover
+from swarmlet.dataplane.protocol.confirmations import read_peer_credentials
 from swarmlet.dataplane.protocol.messages import (
     SOCKET_NAME,
     ControlKind,
@@ -29,7 +30,6 @@ from swarmlet.dataplane.protocol.messages import (
     short_socket_path,
     write_message,
 )
-from swarmlet.network.routing.supervisor import read_peer_pid
 
 MODULE = "swarmlet.migrations.v1.data_plane"
 RESPONSE_TIMEOUT_S = 30.0
@@ -101,7 +101,7 @@ async def _connect(data_dir: Path) -> AsyncIterator[_Connection]:
     with short_socket_path(data_dir, SOCKET_NAME) as path:
         reader, writer = await asyncio.wait_for(asyncio.open_unix_connection(path), RESPONSE_TIMEOUT_S)
     try:
-        yield _Connection(read_peer_pid(writer), reader, writer)
+        yield _Connection(read_peer_credentials(writer)[0], reader, writer)
     finally:
         writer.close()
 

@@ -153,6 +153,8 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "RepositoryWatch.channels": VersionedFeature(4, "pre-releases", instead=DowngradeAction.DEFAULT),
     "VolumeOptions.confirms_writes": VersionedFeature(5, "confirm_writes"),
     "Volume.synced_replicas": VersionedFeature(5, "confirmed writes"),
+    "Volume.sync_generation": VersionedFeature(5, "confirmed writes"),
+    "DataLoss.spares_confirmed_writes": VersionedFeature(5, "confirmed writes", instead=DowngradeAction.DEFAULT),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 

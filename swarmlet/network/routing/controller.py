@@ -30,6 +30,7 @@ from swarmlet.network.routing.ceded_ports import CededPorts
 from swarmlet.network.routing.egress_policy import EgressPolicyBuilder
 from swarmlet.network.routing.encrypted_headers import HeaderDecryptor
 from swarmlet.network.routing.feeder import RoutingTableSender
+from swarmlet.network.routing.gates import RuleGates
 from swarmlet.network.routing.node_routes import NodeRoutes, RoutesUpdate
 from swarmlet.network.routing.relay_sources import AllowedRelaySources
 from swarmlet.network.routing.reports import DataPlaneReports, DataPlaneUnavailable, RawPortStats
@@ -92,6 +93,7 @@ class DataPlaneController:
         self._get_raft_log_identity = get_raft_log_identity
         self._routes = NodeRoutes(config)
         self._egress_builder = EgressPolicyBuilder(config.node)
+        self._gates = RuleGates()
         self._relay_sources = AllowedRelaySources()
         self._ceded_ports = CededPorts(directory, config.node, find_data_plane_uid(), config.listen_host)
         self._header_decryptor = HeaderDecryptor(decryptor)
@@ -341,6 +343,7 @@ class DataPlaneController:
         # A node without ingress ports gets no rules, since it may not be allowed to decrypt their headers.
         serves_ingress = self._config.http_port or self._config.https_port
         rules = self._header_decryptor.decrypt(table.rules if serves_ingress else ())
+        rules = self._gates.add_volumes(state, rules)
         sender.send_ingress_rules(rules, state_version, is_caught_up=self._is_caught_up)
         for message in certificate_messages:
             sender.send(*message)

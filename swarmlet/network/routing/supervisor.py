@@ -8,8 +8,6 @@ configuration is asked to hand over to a successor. If it uses another message f
 import asyncio
 import os
 import signal
-import socket
-import struct
 import subprocess
 import time
 from contextlib import suppress
@@ -27,6 +25,7 @@ from swarmlet.dataplane.launch import (
     launch_process,
     prepare_handover,
 )
+from swarmlet.dataplane.protocol.confirmations import read_peer_credentials
 from swarmlet.dataplane.protocol.messages import (
     HEARTBEAT_INTERVAL_S,
     SOCKET_NAME,
@@ -44,8 +43,6 @@ START_RETRY_S = 1.0
 STARTUP_GRACE_S = 5.0
 SILENT_CHECKS_MAX = 6
 """The process is killed after this many heartbeat intervals without a message."""
-PEER_CREDENTIALS = struct.Struct("3i")
-"""Linux's `struct ucred`: process id, user id and group id."""
 NOT_RESPONDING_PROBLEM = "published ports: the data plane is not responding and receives no updates"
 DISCONNECTED_HINT = f"reconnecting or restarting it now; after a crash, see {OUTPUT_FILE_NAME}{PREVIOUS_OUTPUT_SUFFIX}"
 
@@ -142,7 +139,7 @@ class DataPlaneSupervisor:
             reader, writer = await self._connect()
             self.start_problem = ""
             connected_at = time.monotonic()
-            self.pid = read_peer_pid(writer)
+            self.pid, _ = read_peer_credentials(writer)
             self._expects_heartbeats = True
 
             try:
@@ -235,11 +232,3 @@ class DataPlaneSupervisor:
         if problem != self.start_problem:
             log.error("data_plane_unavailable", problem=problem)
         self.start_problem = problem
-
-
-def read_peer_pid(writer: asyncio.StreamWriter) -> int:
-    """Return the id of the process at the other end of a Unix socket (unix(7))."""
-    credentials = writer.get_extra_info("socket").getsockopt(
-        socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size
-    )
-    return int(PEER_CREDENTIALS.unpack(credentials)[0])

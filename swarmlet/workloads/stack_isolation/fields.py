@@ -153,7 +153,8 @@ FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
     VolumeOptions: {
         **_keep("size_bytes"),
         **_rewrite("keep_snapshots_s", "Periodic snapshots are off, or they would keep data that a sanitizer removes."),
-        **_drop("replicas sync_interval_s max_lag_s lease_s backup is_left_out_of_backups", _NO_BACKUPS),
+        **_drop("replicas sync_interval_s max_lag_s lease_s confirms_writes", _NO_BACKUPS),
+        **_drop("backup is_left_out_of_backups", _NO_BACKUPS),
         **_drop("has_snapshots", "A copy takes no snapshots before its deployments."),
         **_drop("btrfs snapshot_interval_s", "The field only makes snapshots faster or more frequent."),
     },

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from swarmlet.features.volumes.core.operations import deleted_volumes, find_origins
+from swarmlet.model.gated_volumes import is_gated
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
@@ -39,6 +40,8 @@ class Assignment(Struct, frozen=True):
 
     The worker of the first volume fetches the snapshots of all of them, so that they are from one instant.
     """
+    is_gated: bool = False
+    """Responses wait for a volume of the group, so its primary decides when a round is due."""
     is_initializing: bool = False
     """A service is starting on the volume for the first time."""
     is_primary_active: bool = False
@@ -145,6 +148,7 @@ class Assignments:
             operation,
             self._origins.get(id_),
             group=group,
+            is_gated=any(is_gated(self._state, member) and self._node in member.replica_nodes for member in group),
             is_initializing=any(member.id in self._initializing for member in (volume, *group)),
             is_primary_active=is_intact and observed.liveness(volume.node) is Liveness.ALIVE,
             is_peer_alive=all(observed.liveness(peer) is Liveness.ALIVE for peer in peers),

@@ -98,7 +98,7 @@ class _ReplicaFetch(NamedTuple):
 
     epoch: int
     requested_at: float
-    """When this node requested the snapshot. The primary took it after that time."""
+    """When this node requested the snapshot, plus any time that the primary waited. It took the snapshot later."""
 
 
 class CopyPlanner:
@@ -156,7 +156,7 @@ class CopyPlanner:
         """Return the earliest time at which to start an action, which is 0 if it need not wait."""
         if action == self._failed_action:
             return self._retry_at
-        if action.kind is ActionKind.REPLICATE and assignment.volume and self._last_fetch:
+        if action.kind is ActionKind.REPLICATE and assignment.volume and self._last_fetch and not assignment.is_gated:
             epoch, requested_at = self._last_fetch
             group = (assignment.volume, *find_replicated_group(assignment))
             interval_s = min(member.options.sync_interval_s for member in group)

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from swarmlet.features.volumes.core.operations import build_failure, start_operation
 from swarmlet.features.volumes.core.progress import Decisions
+from swarmlet.model.gated_volumes import list_promotable_nodes
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NODES, NodeStatus
 from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, tasks_using
@@ -110,6 +111,12 @@ def _start_failover(
             nodes_with_all_replicas.append(node)
     if not nodes_with_all_replicas:
         return f"no available node has a current replica: {next_step}"
+
+    for volume in volumes:
+        promotable_nodes = list_promotable_nodes(state, volume)
+        nodes_with_all_replicas = [node for node in nodes_with_all_replicas if node in promotable_nodes]
+    if not nodes_with_all_replicas:
+        return f"no available replica is in sync, so a failover would lose acknowledged writes: {next_step}"
 
     # Each node is tried only once per outage.
     attempts = _find_attempts(inputs, first)

@@ -8,6 +8,7 @@ from msgspec import Struct
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.volumes.core.operations import describe_operation
 from swarmlet.model.backups import VOLUME_BACKUPS
+from swarmlet.model.gated_volumes import list_promotable_nodes
 from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
 from swarmlet.model.quantities import format_name_list, format_size, format_time
 from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
@@ -105,6 +106,11 @@ def find_faults(
             f"volume {volume.name} failed over from {former} and lost up to {loss.until - loss.since:.0f} s of writes "
             f"({format_time(loss.since, 'second')} to {format_time(loss.until, 'second')})"
         )
+        if loss.spares_confirmed_writes:
+            summary = (
+                f"volume {volume.name} failed over from {former} with every write that the ingress had acknowledged. "
+                f"Other writes since {format_time(loss.since, 'second')}, such as those of background work, may be lost"
+            )
         advice = f"if {former} returns, its data is kept as a snapshot, which 'swarmlet status' reports"
         faults.append(VolumeFault(FaultKind.WRITES_LOST, summary, advice))
     return faults
@@ -332,6 +338,8 @@ def _check_replicas(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFa
             reasons.append(f"{name} {'is being filled' if is_up else 'is not up'}")
         elif (lag_s := inputs.now - report.synced_at) > lag_limit_s:
             reasons.append(f"{name} lags by {lag_s:.0f} s, and max_lag is {options.max_lag_s:g} s")
+        elif node not in list_promotable_nodes(inputs.state, volume):
+            reasons.append(f"{name} is not in sync")
         else:
             good_copies += 1
 

@@ -208,6 +208,7 @@ def _find_changes(state: ClusterState, operation: VolumeOperation, volume: Volum
         "epoch": operation.next_ref(volume.ref).epoch,
         "volume_class": class_after(operation, volume),
         "is_provisioned": True,
+        "synced_replicas": (),
         "is_empty": False,  # unknown until the new copy is measured
         "replica_nodes": tuple(node for node in holders if node != operation.target and node in state.nodes),
     }

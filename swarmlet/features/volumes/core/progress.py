@@ -18,6 +18,7 @@ from swarmlet.features.volumes.core.operations import (
     find_set_operations,
     volumes_of,
 )
+from swarmlet.model.gated_volumes import is_gated, list_promotable_nodes
 from swarmlet.model.ids import NodeId, stack_of
 from swarmlet.model.objects import NODES, Task
 from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
@@ -228,6 +229,12 @@ class _Progress:
     def _find_excessive_loss(self, age_s: float | None) -> str:
         """Return why a replica of this age is too old for an automatic failover, or "" if it is recent enough."""
         for volume in self._volumes:
+            # The primary may have given up on the replica since the failover began.
+            if self._operation.target not in list_promotable_nodes(self._state, volume):
+                return (
+                    f"the replica on {self._name(self._operation.target)} may lack acknowledged writes:"
+                    f" bring {self._name(volume.node)} back, or run 'swarmlet volume promote {volume.name}'"
+                )
             limit_s = volume.options.max_lag_s
             if age_s is None or age_s > limit_s:
                 amount = "an unknown amount of writes" if age_s is None else f"up to {age_s:.0f} s of writes"
@@ -251,7 +258,9 @@ class _Progress:
             since = min(report.synced_at, fenced_at) - CLOCK_SLACK_S
         else:
             since = fenced_at - age_s
-        return DataLoss(since=since, until=fenced_at, former_node=volume.node)
+        is_in_sync = is_gated(self._state, volume) and self._operation.target in volume.synced_replicas
+        spares_writes = is_in_sync and adopted_epoch is None
+        return DataLoss(since=since, until=fenced_at, former_node=volume.node, spares_confirmed_writes=spares_writes)
 
     def _is_fenced(self, *, is_forced: bool) -> bool:
         """Return whether no task can still write on the lost primary.

@@ -90,10 +90,17 @@ class Link:
 
         return await run_with_background(work, send_heartbeats())
 
-    async def pump(self, job: Job, on_bytes: Callable[[int], None], accepted: Sequence[int] = (0,)) -> None:
+    async def pump(
+        self,
+        job: Job,
+        on_bytes: Callable[[int], None],
+        accepted: Sequence[int] = (0,),
+        before_end: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
         """Relay data between a local helper job and the other side's job, until both have succeeded.
 
-        `on_bytes` gets the size of each relayed chunk. `accepted` has the exit statuses that count as success.
+        `on_bytes` gets the size of each relayed chunk. `accepted` has the exit statuses that count as success. The
+        other side cannot succeed before `before_end` has returned.
         """
         loop = asyncio.get_running_loop()
 
@@ -108,6 +115,8 @@ class Link:
                 await self._channel.send(DATA + chunk)
                 record_progress(len(chunk))
             await job.wait(accepted)
+            if before_end:
+                await before_end()
             await self._channel.send(END)
 
         async def receive_input() -> None:

@@ -14,7 +14,7 @@ import secrets
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from pydantic import Field
 
@@ -50,6 +50,20 @@ class SyncOffer(FrozenModel):
     created_at: float = Field(allow_inf_nan=False)
     parent: str
     """The snapshot that both sides have, from which only the difference is sent. Empty for a full copy."""
+    waited_s: float = Field(default=0.0, ge=0, allow_inf_nan=False)
+    """How long after the request the sender has begun to take the snapshot, at least."""
+
+
+class SentRound(Protocol):
+    """A round for which responses wait."""
+
+    waited_s: float
+
+    async def wait_until_complete(self) -> None:
+        """Wait until the replica may keep the snapshots."""
+
+    def record_receipt(self, ref: VolumeRef) -> None:
+        """Note that the replica has stored one volume's snapshot."""
 
 
 class NamedOffer(FrozenModel):
@@ -126,7 +140,15 @@ class Replicator:
         await self._disk.update(ref.id, lambda marker: marker.with_tree(tree))
         return _PendingSnapshot(ref, data, tree)
 
-    async def send(self, ref: VolumeRef, link: Link, replica_node: NodeId, name: str, progress: Progress) -> None:
+    async def send(
+        self,
+        ref: VolumeRef,
+        link: Link,
+        replica_node: NodeId,
+        name: str,
+        progress: Progress,
+        round_: SentRound | None = None,
+    ) -> None:
         """Send the named sync snapshot to a replica, and record the replica's acknowledgement."""
         inventory = await link.receive(Inventory)
         marker = await self._disk.read(ref.id)
@@ -141,22 +163,26 @@ class Replicator:
         with self._disk.using(tree, parent):
             await self._disk.require_files(ref.id, tree)
             fields = tree.model_dump(include={"name", "epoch", "sequence", "created_at"})
-            await link.send(SyncOffer(**fields, parent=parent.name if parent else ""))
+            waited_s = round_.waited_s if round_ else 0.0
+            await link.send(SyncOffer(**fields, parent=parent.name if parent else "", waited_s=waited_s))
             # If the parent is the requested snapshot itself, the replica has it already.
             if parent != tree:
                 snapshot_location = self._disk.locate(ref.id, tree)
                 parent_location = parent and self._disk.locate(ref.id, parent)
                 async with self._disk.helper.start("btrfs-send", tree=snapshot_location, parent=parent_location) as job:
-                    await link.pump(job, _make_byte_counter(progress))
+                    before_end = round_.wait_until_complete if round_ else None
+                    await link.pump(job, _make_byte_counter(progress), before_end=before_end)
 
             if not (await link.receive(Status)).is_complete:
                 raise TransferFailed("the other node did not confirm the transfer")
+            if round_:
+                round_.record_receipt(ref)
             await self._disk.update(
                 ref.id, lambda marker: marker.changed(acknowledged={**marker.acknowledged, replica_node: tree.name})
             )
 
-    async def receive(self, ref: VolumeRef, link: Link, group_snapshot_name: str, progress: Progress) -> str:
-        """Receive a sync snapshot from the primary, and return its name.
+    async def receive(self, ref: VolumeRef, link: Link, group_snapshot_name: str, progress: Progress) -> SyncOffer:
+        """Receive a sync snapshot from the primary, and return its description.
 
         `group_snapshot_name` is the newest snapshot that all volumes of the group have, which must not be discarded.
         """
@@ -175,7 +201,7 @@ class Replicator:
             if offer.name != offer.parent:
                 await self._receive_snapshot(ref, link, offer, group_snapshot_name, written_at, progress)
         await link.send(Status(is_complete=True))
-        return offer.name
+        return offer
 
     async def send_named(self, ref: VolumeRef, link: Link, name: str) -> None:
         """Send a named snapshot of the current epoch to a replica."""
@@ -237,7 +263,7 @@ class Replicator:
         progress: Progress,
     ) -> None:
         """Receive a sync snapshot, and record it as the volume's replica. `written_at` dates replaced data."""
-        tree = new_tree(TreeKind.SYNC, is_btrfs=True, **offer.model_dump(exclude={"parent"}))
+        tree = new_tree(TreeKind.SYNC, is_btrfs=True, **offer.model_dump(exclude={"parent", "waited_s"}))
 
         def record(marker: Marker) -> Marker:
             return marker.with_replica(ref, tree, written_at, group_snapshot_name)

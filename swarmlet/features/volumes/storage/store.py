@@ -19,7 +19,17 @@ import json
 import shutil
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -41,7 +51,7 @@ from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient, 
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S, connect, open_link
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
 from swarmlet.features.volumes.storage.mirroring import Forecast
-from swarmlet.features.volumes.storage.replication import Replicator
+from swarmlet.features.volumes.storage.replication import Replicator, SentRound, SyncOffer
 from swarmlet.features.volumes.storage.rsync import receive_tree, send_tree
 from swarmlet.features.volumes.storage.snapshots import MakeRoom, SnapshotRequest, Snapshotter
 from swarmlet.model.backups import Manifest
@@ -490,6 +500,29 @@ class VolumeStore:
         The newest snapshot that all volumes of `group` have is kept. A former primary must be sealed first. Its data is
         kept as the snapshot `diverged-epoch-N`.
         """
+        return (await self.receive_round(ref, channel, group, progress=progress)).name
+
+    async def send_round(
+        self,
+        ref: VolumeRef,
+        channel: Channel,
+        replica_node: NodeId,
+        begin: Callable[[], Awaitable[str]],
+        round_: SentRound,
+    ) -> None:
+        """Like `send_replica`, for the snapshot whose name `begin` returns after any time."""
+        async with open_link(channel, self._stall_timeout_s) as link:
+            name = await link.keep_alive(self._tidy_during(ref.id, begin))
+            await self._replicator.send(ref, link, replica_node, name, ignore_progress, round_)
+
+    async def _tidy_during(self, volume: VolumeId, begin: Callable[[], Awaitable[str]]) -> str:
+        await self._disk.tidy(volume)
+        return await begin()
+
+    async def receive_round(
+        self, ref: VolumeRef, channel: Channel, group: Sequence[VolumeId] = (), *, progress: Progress = ignore_progress
+    ) -> SyncOffer:
+        """Like `receive_replica`, but return the snapshot's description."""
         common = await self.find_common_snapshot(ref.id, group)
         async with open_link(channel, self._stall_timeout_s) as link:
             return await self._replicator.receive(ref, link, common.name if common else "", progress)

@@ -1,0 +1,39 @@
+"""Which volumes the output gate covers: those whose writes the ingress acknowledges only once a replica has them."""
+
+from collections import defaultdict
+
+from swarmlet.model.ids import NodeId, StackName, stack_of
+from swarmlet.model.state import ClusterState
+from swarmlet.model.volume_claims import VolumeUsage
+from swarmlet.model.volumes import Volume, VolumeRef
+
+GATE_LEVEL = 5
+
+
+def is_gated(state: ClusterState, volume: Volume) -> bool:
+    """Return whether the ingress holds responses for a volume."""
+    options = volume.options
+    return options.replicas > 1 and options.confirms_writes and state.active_feature_level >= GATE_LEVEL
+
+
+def list_promotable_nodes(state: ClusterState, volume: Volume) -> list[NodeId]:
+    """Return the replica nodes that lack no acknowledged write, or all of them for a volume without the gate."""
+    if not is_gated(state, volume):
+        return list(volume.replica_nodes)
+    return [node for node in volume.replica_nodes if node in volume.synced_replicas]
+
+
+def map_gated_volumes(state: ClusterState) -> dict[StackName, tuple[VolumeRef, ...]]:
+    """Return the gated volumes to which each stack's services can write, sorted by name.
+
+    This goes by the services and not by their tasks, since a request may arrive before the task that will serve it.
+    """
+    gated = {name: stored.value for name, stored in state.volumes.items() if is_gated(state, stored.value)}
+    if not gated:
+        return {}
+    names_by_stack = defaultdict[StackName, set[str]](set)
+    for replica, claims in VolumeUsage(state).claims.items():
+        for claim in claims:
+            if claim.name in gated and not claim.mount.read_only:
+                names_by_stack[stack_of(replica.service)].add(claim.name)
+    return {stack: tuple(gated[name].ref for name in sorted(names)) for stack, names in names_by_stack.items()}
