@@ -107,8 +107,8 @@ AREAS = {
     "stacks": "applications benchmarks ci_examples message_queue observation plan project_commands rollouts",
     "templates": "templates",
     "updates": "adoption_updates dashboard_updates probation updates",
-    "volumes": "data host_paths snapshot_sets volume_commands volume_faults volume_operations volume_safety "
-    "volume_soak",
+    "volumes": "confirmed_writes data host_paths snapshot_sets volume_commands volume_faults volume_operations "
+    "volume_safety volume_soak",
 }
 """The modules in `tests/e2e` and `tests/system` that test each core package or feature.
 

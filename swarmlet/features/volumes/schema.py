@@ -82,6 +82,8 @@ class VolumeCopyView(ApiModel):
     free_bytes: int | None = None
     lag_s: float | None = None
     """For a replica: an upper bound on its age. It may be too high by a third of `max_lag`."""
+    is_in_sync: bool | None = None
+    """For a replica: whether it has every write that the ingress has acknowledged. Null without `confirm_writes`."""
     error: str = ""
 
 

@@ -15,6 +15,7 @@ from swarmlet.features.volumes.core.requests import is_prunable
 from swarmlet.features.volumes.schema import BackupView, RestoreTestView
 from swarmlet.model.access import Principal
 from swarmlet.model.backups import Backup
+from swarmlet.model.gated_volumes import is_gated
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volumes import CopyReport, OperationKind, Volume, VolumeClass, VolumeOperation
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available
@@ -66,7 +67,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
                 used_bytes=health.find_used_bytes(inputs, volume),
                 used_by=sorted({user if principal.can_read(user) else HIDDEN_USER for user in users}),
                 is_prunable=is_prunable(volume, is_used=bool(users)),
-                copies=[_copy_view(snapshot, node, report) for node, report in reports.items()],
+                copies=[_copy_view(snapshot, volume, node, report) for node, report in reports.items()],
                 snapshots=_snapshot_views(snapshot, volume, reports),
                 operation=operation and operation_view(snapshot, operation),
                 last_loss=loss and {**loss.model_dump(), "former_node": snapshot.node_name(loss.former_node)},
@@ -135,11 +136,13 @@ def _summarize_state(
     return "ready" if volume.is_provisioned else "pending"
 
 
-def _copy_view(snapshot: ClusterSnapshot, node: NodeId, report: CopyReport) -> schema.VolumeCopyView:
+def _copy_view(snapshot: ClusterSnapshot, volume: Volume, node: NodeId, report: CopyReport) -> schema.VolumeCopyView:
+    is_gated_replica = report.role is CopyRole.REPLICA and is_gated(snapshot.state, volume)
     return schema.VolumeCopyView.from_sources(
         report,
         node=snapshot.node_name(node),
         is_available=is_available(snapshot.reconcile_input, node),
+        is_in_sync=node in volume.synced_replicas if is_gated_replica else None,
         lag_s=health.replica_lag_s(snapshot.reconcile_input, report),
         error=escape_unprintable(report.error),
     )

@@ -113,6 +113,7 @@ export function VolumePage({ id }: { id: string }) {
                     <>
                       up to {formatDuration(volume.last_loss.until - volume.last_loss.since)},{" "}
                       <Time at={volume.last_loss.until} />
+                      {volume.last_loss.spares_confirmed_writes && ", but none that the ingress had acknowledged"}
                     </>
                   ),
                 }}
@@ -126,6 +127,7 @@ export function VolumePage({ id }: { id: string }) {
                   linkColumn("Node", "nodes", (copy) => copy.node),
                   badgeColumn("Role", (copy) => copy.role),
                   { title: "Lag", value: (copy) => (copy.role === "replica" ? lagOf(copy) : null) },
+                  { title: "In sync", value: ({ is_in_sync }) => (is_in_sync === null ? null : is_in_sync ? "yes" : "no") },
                   { title: "Size", cell: (copy) => formatBytes(copy.used_bytes) },
                   { title: "Free space", cell: (copy) => formatBytes(copy.free_bytes) },
                   {

@@ -1,0 +1,286 @@
+"""No write that the ingress has acknowledged is lost when a server loses its power or its network, and nobody acts.
+
+`SWARMLET_GATE_CUTS` and `SWARMLET_GATE_PARTITIONS` set the number of faults, and `SWARMLET_GATE_SEED` their order.
+"""
+
+import http.client
+import json
+import os
+import random
+import shutil
+import threading
+import time
+from base64 import b64encode
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import count, cycle
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab import conda_tools
+from lab.cluster import Agent, ApiFailure, Cluster, eventually
+from lab.volumes import SHORT_LEASE, Volume, boot, volume_cluster
+from lab.workspace import run
+from tests.system.databases import Stack, host_of, image_store
+
+CUT_COUNT = int(os.environ.get("SWARMLET_GATE_CUTS", "4"))
+PARTITION_COUNT = int(os.environ.get("SWARMLET_GATE_PARTITIONS", "2"))
+SEED = int(os.environ.get("SWARMLET_GATE_SEED", "1"))
+APPLICATIONS = Path(__file__).parent / "applications"
+WITHIN_S = 300.0
+WRITE_PAUSE_S = 0.3
+LOGIN = "Basic " + b64encode(b"ada:sesame-789").decode()
+STARTING = {"interval": "30s", "start_period": "5m", "start_interval": "2s"}
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(900 + 400 * (CUT_COUNT + PARTITION_COUNT))]
+
+
+class Site(Stack):
+    """A stack that stores a row and a file for each number."""
+
+    volume_names: Sequence[str]
+    write_path: str
+
+    def __init__(self, lab: Cluster, name: str, directory: Path) -> None:
+        super().__init__(lab, name, directory / name)
+        self.directory.mkdir()
+        self.acknowledged: set[int] = set()
+        self._numbers = count(1)
+
+    @property
+    def volumes(self) -> list[Volume]:
+        return [self.volume(name) for name in self.volume_names]
+
+    def install(self, services: dict[str, Any], port: int, **settings: Any) -> None:
+        services["web"]["x-swarmlet"] = {"ingress": {"host": f"{self.name}.internal", "port": port}}
+        declared = {"x-swarmlet": {"replicas": 2, "lease": SHORT_LEASE, **settings}}
+        self.deploy(services, **dict.fromkeys(self.volume_names, declared))
+
+    def request(self, agent: Agent, method: str, path: str, body: str | None = None) -> str:
+        with closing(http.client.HTTPConnection(agent.host.address, 80, timeout=35)) as connection:
+            connection.request(method, path, body, {"Host": f"{self.name}.internal", "Authorization": LOGIN})
+            response = connection.getresponse()
+            text = response.read().decode()
+        if response.status >= http.HTTPStatus.MULTIPLE_CHOICES:
+            raise ApiFailure(response.status, text)
+        return text
+
+    def write(self, agent: Agent) -> None:
+        number = next(self._numbers)
+        self.request(agent, "PUT", self.write_path.format(number), str(number))
+        self.acknowledged.add(number)
+
+    def wait_for_writes(self, write_count: int = 5) -> None:
+        expected_count = len(self.acknowledged) + write_count
+        eventually(f"{self.name} takes writes", lambda: len(self.acknowledged) >= expected_count, WITHIN_S, 0.1)
+
+    def list_lost(self, numbers: set[int]) -> set[int]:
+        """Return those of some numbers whose row or file is missing."""
+        raise NotImplementedError
+
+    def read(self, path: str) -> str:
+        """Return a page once the site serves it, or an empty text if it is not found."""
+
+        def fetch() -> list[str]:
+            try:
+                return [self.request(self.cluster.alive()[0], "GET", path)]
+            except ApiFailure as failure:
+                if failure.status == http.HTTPStatus.NOT_FOUND:
+                    return [""]
+                raise
+
+        return str(eventually(f"{self.name} serves {path}", fetch, WITHIN_S, 0.5)[0])
+
+
+class Orders(Site):
+    """Flask with PostgreSQL, and its uploads on another volume."""
+
+    volume_names = ("db", "uploads")
+    write_path = "/orders/{}"
+
+    def start(self, **settings: Any) -> None:
+        web = {
+            "image": "localhost/confirmed:1",
+            "command": "gunicorn --bind :8000 --threads 4 app:app",
+            "environment": {"RELEASE": "1"},
+            "volumes": ["uploads:/uploads"],
+            "healthcheck": {"test": "curl -fs localhost:8000/release", **STARTING},
+        }
+        database = {
+            "image": "postgres:17",
+            "environment": {"POSTGRES_PASSWORD": "sesame-123"},
+            "volumes": ["db:/var/lib/postgresql/data"],
+            "healthcheck": {"test": "pg_isready -h localhost", **STARTING},
+        }
+        self.install({"web": web, "db": database}, 8000, **settings)
+
+    def list_lost(self, numbers: set[int]) -> set[int]:
+        files = json.loads(self.read("/orders"))
+        return {number for number in numbers if files.get(str(number)) != str(number)}
+
+    def list_rows_without_files(self) -> set[str]:
+        return {number for number, text in json.loads(self.read("/orders")).items() if text != number}
+
+
+class Gitea(Site):
+    """Gitea, to which each write adds a package's file."""
+
+    volume_names: Sequence[str] = ("data",)
+    write_path = "/api/packages/ada/generic/numbers/1/{}"
+
+    def start(self, database_type: str) -> None:
+        web = {
+            "image": "localhost/confirmed:1",
+            "command": "start-gitea",
+            "restart": "unless-stopped",
+            "environment": {"DB_TYPE": database_type},
+            "volumes": ["data:/data"],
+            "healthcheck": {"test": "curl -fs localhost:3000/api/healthz", **STARTING},
+        }
+        services: dict[str, Any] = {"web": web}
+        if database_type == "mysql":
+            self.volume_names = ("data", "db")
+            web["depends_on"] = {"db": {"condition": "service_healthy"}}
+            services["db"] = {
+                "image": "mariadb:11",
+                "environment": {"MARIADB_ROOT_PASSWORD": "sesame-123", "MARIADB_DATABASE": "gitea"},
+                "volumes": ["db:/var/lib/mysql"],
+                "healthcheck": {"test": "mariadb --skip-ssl -h 127.0.0.1 -psesame-123 -e 'SELECT 1'", **STARTING},
+            }
+        self.install(services, 3000)
+
+    def list_lost(self, numbers: set[int]) -> set[int]:
+        return {number for number in numbers if self.read(self.write_path.format(number)) != str(number)}
+
+
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Cluster]:
+    context = tmp_path / "image"
+    context.mkdir()
+    programs = (conda_tools.install("gitea"), shutil.which("git"), APPLICATIONS / "confirmed_writes/start-gitea")
+    for file in (*programs, APPLICATIONS / "orders/app.py"):
+        shutil.copy(str(file), context)
+    (context / "db_password").write_text("sesame-123")
+    (context / "Containerfile").write_text("""
+        FROM docker.io/library/python:3
+        WORKDIR /app
+        COPY app.py .
+        COPY db_password /run/secrets/
+        COPY gitea git start-gitea /usr/bin/
+    """)
+    with volume_cluster(image_store(), pool_size="3GiB", can_lose_power=True) as lab:
+        lab.start(timeout_s=60)
+        for agent in lab.agents:
+            options = ("--pull=never", "--layers=false", "--tag=localhost/confirmed:1")
+            run(*host_of(agent).local_podman(), "build", *options, str(context), timeout_s=WITHIN_S)
+            agent.host.sync()
+        yield lab
+
+
+@contextmanager
+def writing(sites: Sequence[Site]) -> Iterator[None]:
+    """Keep writing to each site through each node."""
+    stop = threading.Event()
+
+    def write(site: Site, agent: Agent) -> None:
+        while not stop.wait(WRITE_PAUSE_S):
+            with suppress(OSError, http.client.HTTPException, ApiFailure):
+                site.write(agent)
+
+    with ExitStack() as writers:
+        for site in sites:
+            for agent in site.cluster.agents:
+                writer = threading.Thread(target=write, args=(site, agent))
+                writer.start()
+                writers.callback(writer.join)
+        writers.callback(stop.set)
+        yield
+
+
+def wait_until_protected(sites: Sequence[Site]) -> None:
+    for site in sites:
+        site.wait_for_writes()
+    for site in sites:
+        for volume in site.volumes:
+            volume.wait_until_settled(replicas=1)
+
+
+def choose_victim(lab: Cluster, role: str, volume: Volume, chance: random.Random) -> Agent:
+    """Return a node with a role. Requests enter at every node."""
+    if role == "leader":
+        return lab.leader()
+    if role == "primary":
+        return volume.primary()
+    replicas = eventually("a replica is in sync", volume.replicas, WITHIN_S)
+    bystanders = [agent for agent in volume.others() if agent not in replicas]
+    return chance.choice(bystanders if role == "entrance" and bystanders else replicas)
+
+
+def test_no_acknowledged_write_is_lost(lab: Cluster, tmp_path: Path) -> None:
+    orders = Orders(lab, "orders", tmp_path)
+    on_sqlite = Gitea(lab, "sqlite", tmp_path)
+    on_mariadb = Gitea(lab, "mariadb", tmp_path)
+    orders.start()
+    on_sqlite.start("sqlite3")
+    on_mariadb.start("mysql")
+    sites = (orders, on_sqlite, on_mariadb)
+    chance = random.Random(SEED)
+    faults = ["power cut"] * CUT_COUNT + ["partition"] * PARTITION_COUNT
+    chance.shuffle(faults)
+    roles = cycle(("primary", "replica", "primary", "leader", "entrance"))
+    checked: dict[Site, set[int]] = {site: set() for site in sites}
+
+    with writing(sites):
+        for number, (fault, role) in enumerate(zip(faults, roles, strict=False), start=1):
+            wait_until_protected(sites)
+            rows_without_files = orders.list_rows_without_files()
+            victim = choose_victim(lab, role, chance.choice(chance.choice(sites).volumes), chance)
+            loses_database, loses_uploads = (volume.primary() is victim for volume in orders.volumes)
+            began_at = time.monotonic()
+            if fault == "power cut":
+                lab.cut_power([victim])
+            else:
+                host_of(victim).cut()
+            time.sleep(1)  # for the responses that are already on their way
+            for site in sites:
+                site.wait_for_writes()
+            took_s = time.monotonic() - began_at
+
+            if fault == "power cut":
+                boot(lab, victim)
+            else:
+                host_of(victim).heal()
+            lab.wait_formed(WITHIN_S)
+            for site in sites:
+                numbers = set(site.acknowledged)
+                assert not site.list_lost(numbers - checked[site]), f"{site.name}, after the {fault} of the {role}"
+                checked[site] = numbers
+            # A database that keeps running keeps the rows of the requests that got an error.
+            if loses_database or not loses_uploads:
+                assert orders.list_rows_without_files() == rows_without_files
+            write_count = sum(map(len, checked.values()))
+            print(f"{number}. {fault} of the {role}: writes after {took_s:.0f} s, {write_count} kept", flush=True)  # noqa: T201
+
+    for site in sites:
+        assert not site.list_lost(site.acknowledged)
+
+
+def test_acknowledged_writes_are_lost_without_the_gate(lab: Cluster, tmp_path: Path) -> None:
+    orders = Orders(lab, "orders", tmp_path)
+    orders.start(confirm_writes=False, sync_interval="20s")
+    database = orders.volume("db")
+    wait_for_first_write = lambda: orders.write(lab.agents[0]) or True  # noqa: E731
+    eventually("the site takes writes", wait_for_first_write, WITHIN_S)
+    for volume in orders.volumes:
+        volume.wait_until_settled(replicas=1)
+    database.wait_until_replicated()
+
+    with writing([orders]):
+        orders.wait_for_writes()
+        lab.cut_power([database.primary()])
+        time.sleep(1)
+        orders.wait_for_writes()
+
+    assert orders.list_lost(orders.acknowledged)
