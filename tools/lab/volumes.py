@@ -72,7 +72,7 @@ class Volume:
         return [agent for agent in self.cluster.agents if agent is not primary]
 
     def replicas(self, agent: Agent | None = None) -> list[Agent]:
-        """Return the agents of the nodes that have a complete replica of the current epoch, which is not out of sync."""
+        """Return the agents of the nodes with a complete replica of the current epoch, unless it is out of sync."""
         view = self.inspect(agent)
         current = (copy for copy in view["copies"] if copy["role"] == "replica" and copy["epoch"] == view["epoch"])
         return [self._agent(copy["node"]) for copy in current if copy.get("is_in_sync") is not False]
