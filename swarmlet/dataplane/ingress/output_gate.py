@@ -91,7 +91,7 @@ class OutputGate:
         """Return the agent's answer. An agent that is restarting is asked again."""
         while True:
             with suppress(OSError):
-                reader, writer = await asyncio.open_unix_connection(self._address)
+                reader, writer = await confirmations.connect(self._address)
                 with closing(writer):
                     if confirmations.read_peer_credentials(writer)[1] in (0, os.geteuid()):
                         write_message(writer, confirmations.QUERY, volumes, time.monotonic() - began_at)

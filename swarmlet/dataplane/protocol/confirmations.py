@@ -33,6 +33,13 @@ def name_socket(node: NodeId) -> str:
     return f"\0swarmlet-confirm-{node}"
 
 
+async def connect(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the socket. Raises `OSError`. uvloop itself would cut an abstract name at its first byte."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as client:
+        client.connect(address)
+        return await asyncio.open_unix_connection(sock=client.dup())
+
+
 def read_peer_credentials(writer: asyncio.StreamWriter) -> tuple[int, int]:
     """Return the process id and the user id of the other end of a Unix socket (unix(7))."""
     peer_socket = writer.get_extra_info("socket")
