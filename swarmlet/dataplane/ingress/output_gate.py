@@ -159,6 +159,7 @@ class HeldResponse:
             self._pass_body()
             self._client.flush()
             await self._has_ended.wait()
+            self._client.flush()
         if not is_end_covered:
             await gate.confirm(volumes, began_at)
         self._send_head()
