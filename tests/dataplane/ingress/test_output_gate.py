@@ -143,9 +143,9 @@ async def test_writes_beyond_the_open_queries_share_one(agent: Agent, monkeypatc
         first = asyncio.create_task(served.ask(POST, b"ok"))
         _, writer = await agent.queries.get()
         later = asyncio.gather(*(served.ask(POST, b"ok") for _ in range(10)))
-        while len(served.ingress.scope) < 13:  # noqa: ASYNC110  # eleven responses, and two queries
+        lane = served.ingress._context.gate._lanes[VOLUMES]
+        while lane.next_query is None or len(lane.next_query.is_done._waiters) < 10:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        await served.ask(a_request(), b"ok")
         write_message(writer, confirmations.RESULT, "")
         await first
         assert not later.done()
