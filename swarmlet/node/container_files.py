@@ -6,7 +6,7 @@ meanwhile, so no link is followed.
 
 import os
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -32,6 +32,10 @@ class WritableLayer(Struct, frozen=True):
     """The engine creates an empty file in the layer for each file that it mounts."""
     service: str = ""
     task: str = ""
+    image_directories: Sequence[Path] = ()
+    """The image's layers, uppermost first."""
+    declared_ids: Collection[str] = ()
+    """The user and group ids that the container's settings name (`account_files`)."""
 
 
 class ContainerFiles(Struct):
@@ -79,11 +83,11 @@ class LayerFile(NamedTuple):
 class LayerWalk:
     """One bounded pass over a layer. Blocks, and never raises `OSError`."""
 
-    def __init__(self, layer: WritableLayer) -> None:
+    def __init__(self, layer: WritableLayer, ignored_paths: Collection[str] = ()) -> None:
         self.is_complete = layer.directory is not None
         """Whether the pass has found all files so far."""
         self._directory = layer.directory
-        self._skipped_paths = set(layer.mount_targets)
+        self._skipped_paths = {*layer.mount_targets, *ignored_paths}
         self._entry_count = 0
 
     def __iter__(self) -> Iterator[LayerFile]:
@@ -123,12 +127,12 @@ class LayerWalk:
                     yield LayerFile(entry_path, status, fd)
 
 
-def measure_layer(layer: WritableLayer) -> ContainerFiles:
+def measure_layer(layer: WritableLayer, ignored_paths: Collection[str] = ()) -> ContainerFiles:
     """Count the files in a writable layer. Blocks, and never raises `OSError`."""
     files = ContainerFiles()
     paths = []
     database_paths = []
-    walk = LayerWalk(layer)
+    walk = LayerWalk(layer, ignored_paths)
     for file in walk:
         files.count += 1
         files.size_bytes += file.status.st_size

@@ -24,8 +24,9 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
+from swarmlet.node.account_files import measure_lost_files
 from swarmlet.node.coalesced_calls import ContainerSnapshot, SharedContainerLister, SharedImagePuller
-from swarmlet.node.container_files import ContainerFiles, measure_layer
+from swarmlet.node.container_files import ContainerFiles
 from swarmlet.node.devices import DeviceAllocator, DeviceCatalog
 from swarmlet.node.engine_damage import EngineDamageMonitor
 from swarmlet.node.engine_monitor import EngineMonitor
@@ -280,7 +281,7 @@ class NodeReconciler:
                 layer = await self._runtime.find_writable_layer(container)
         except (ContainerRuntimeError, TimeoutError):
             return ContainerFiles(is_complete=False)
-        return ContainerFiles() if layer is None else await asyncio.to_thread(measure_layer, layer)
+        return ContainerFiles() if layer is None else await asyncio.to_thread(measure_lost_files, layer)
 
     async def save_stopped_files(self, service: str) -> None:
         """Save the files of a service's stopped tasks now. Their containers are removed only some time later."""

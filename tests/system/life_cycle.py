@@ -53,24 +53,16 @@ class Application:
     def list_notes(self) -> list[str]:
         return self.run(self.list_command)
 
-    def check_replica(self, own_file: str = "") -> None:
-        """Check that the service continues with its data on the node of the replica.
-
-        `own_file` is a file that its entry point writes outside the volume. Only that may need `--force`.
-        """
+    def check_replica(self) -> None:
+        """Check that the service continues with its data on the node of the replica."""
         volume = self.stack.volume()
         self.add("replicated")
         notes = self.list_notes()
         volume.wait_until_replicated()
         volume.wait_until_settled(replicas=1)
         (replica,) = volume.replicas()
-        move = ["volume", "move", volume.name, replica.name, "--yes"]
-        if own_file:
-            refusal = output(self.stack.cli(*move, check=False))
-            assert "loses 1 file outside volumes" in refusal and own_file in refusal
-            move.append("--force")
 
-        self.stack.cli(*move)
+        self.stack.cli("volume", "move", volume.name, replica.name, "--yes")
 
         assert volume.primary() is replica
         assert self.list_notes() == notes

@@ -11,7 +11,7 @@ from lab.awkward_images import DATA, name_image
 from lab.cluster import Cluster
 from lab.upstream import Upstream
 from lab.volumes import volume_cluster
-from tests.system.databases import Stack, a_stack
+from tests.system.databases import Stack, a_stack, output
 from tests.system.life_cycle import SECRET, Application
 
 pytestmark = [pytest.mark.full, pytest.mark.parts(2)]
@@ -21,7 +21,6 @@ SERVICES: dict[str, dict[str, Any]] = {
     "search": {"environment": {"discovery.type": "single-node", "SEARCH_PASSWORD_FILE": SECRET}},
     "supervised": {"environment": {"PUID": "911"}},
 }
-OWN_FILES = {"supervised": "/etc/passwd"}
 RISKS = {"cloud": ["unsafe-rollback:shop"]}
 """Its old version refuses to start after the new one."""
 
@@ -39,15 +38,32 @@ def stack(hosts: Cluster, tmp_path: Path) -> Iterator[Stack]:
     yield from a_stack(hosts, tmp_path)
 
 
-@pytest.mark.parametrize("name", SERVICES)
-def test_notes_outlast_a_move_a_restore_and_an_update(stack: Stack, name: str) -> None:
+def deploy(stack: Stack, name: str) -> Application:
     service = {"image": name_image(name, 1), "volumes": [f"data:{DATA}"], **SERVICES[name]}
     application = Application(stack, service, "/bin/notes add NOTE", "/bin/notes list", {"replicas": 2})
     application.deploy()
+    return application
 
-    application.check_replica(OWN_FILES.get(name, ""))
+
+@pytest.mark.parametrize("name", SERVICES)
+def test_notes_outlast_a_move_a_restore_and_an_update(stack: Stack, name: str) -> None:
+    application = deploy(stack, name)
+
+    application.check_replica()
     application.check_backup("files")
     application.check_update(*RISKS.get(name, ()), image=name_image(name, 2))
 
     assert application.run("/bin/notes version") == ["2"]
     assert application.list_notes() == ["replicated", "saved", "updated"]
+
+
+def test_move_needs_force_for_an_account_that_the_entry_point_has_not_added(stack: Stack) -> None:
+    deploy(stack, "supervised")
+    volume = stack.volume()
+    stack.shell("app", "echo bob:x:1001:1001::/:/bin/sh >>/etc/passwd")
+    stack.cli("restart", stack.name)  # so that the entry point is the last to write the file
+    volume.wait_until_settled(replicas=1)
+
+    refusal = stack.cli("volume", "move", volume.name, volume.others()[0].name, "--yes", check=False)
+
+    assert refusal.returncode and "loses 1 file outside volumes" in output(refusal) and "/etc/passwd" in output(refusal)

@@ -149,8 +149,11 @@ class ContainerInspection(PodmanResponse):
     path: str = ""
     args: Sequence[str] = ()
     environment: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Env"), repr=False)
+    user: str = Field("", validation_alias=AliasPath("Config", "User"))
     static_dir: str = ""
     upper_dir: str = Field("", validation_alias=AliasPath("GraphDriver", "Data", "UpperDir"))
+    lower_dirs: str = Field("", validation_alias=AliasPath("GraphDriver", "Data", "LowerDir"))
+    """The image's layers, uppermost first and separated by colons."""
     work_dir: str = Field("", validation_alias=AliasPath("GraphDriver", "Data", "WorkDir"))
     conmon_pid_file: str = ""
     """Holds the pid of the last run's monitor, also after that run has ended."""

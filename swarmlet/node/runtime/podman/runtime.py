@@ -21,6 +21,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
+from swarmlet.node.account_files import list_declared_ids
 from swarmlet.node.container_files import WritableLayer
 from swarmlet.node.runtime.cgroups import UNIFIED, CgroupReader
 from swarmlet.node.runtime.image_source import ImageProvider
@@ -507,7 +508,14 @@ class PodmanRuntime:
         inspected = await self._engine.inspect_container(container_id)
         directory = Path(inspected.upper_dir) if inspected.upper_dir else None
         mount_targets = {*ENGINE_FILES, *(mount.destination for mount in inspected.mounts)}
-        return WritableLayer(directory, mount_targets, inspected.labels[SERVICE_LABEL], inspected.labels[TASK_LABEL])
+        return WritableLayer(
+            directory,
+            mount_targets,
+            service=inspected.labels[SERVICE_LABEL],
+            task=inspected.labels[TASK_LABEL],
+            image_directories=[Path(path) for path in inspected.lower_dirs.split(":") if path],
+            declared_ids=list_declared_ids(inspected.user, inspected.environment),
+        )
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill and remove a container, and its pod if that becomes empty."""
