@@ -23,6 +23,7 @@ BACKUPS = Feature(
     public=(
         "commands.repository_options",
         "commands.volume_restore",
+        "core.methods",
         "core.requests",
         "endpoints",
         "schema",

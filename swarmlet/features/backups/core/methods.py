@@ -85,6 +85,25 @@ def require_writer(state: ClusterState, volume: Volume, policy: BackupPolicy) ->
     return candidates[0]
 
 
+def require_covering_writer(state: ClusterState, volume: Volume, members: Sequence[Volume]) -> Writer:
+    """Return the service for the dump that a volume's policy demands. Raises `BackupFailed` if that cannot work.
+
+    Unlike a custom hook, a built-in dump must cover all that its service writes to `members`, and all of the volume.
+    """
+    policy = policy_of(volume)
+    writer = require_writer(state, volume, policy)
+    if policy.method is BackupMethod.HOOK:
+        return writer
+    written_names = _list_written_volumes(state, writer, members)
+    if len(written_names) > 1:
+        problem = f"a {policy.method} dump covers one volume, but its service writes to {', '.join(written_names)}"
+        raise BackupFailed(f"{problem}: remove 'backup.method'")
+    if len(find_writers(state, volume)) > 1:
+        problem = f"a {policy.method} dump does not cover what other services write to {volume.name}"
+        raise BackupFailed(f"{problem}: remove 'backup.method'")
+    return writer
+
+
 def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume], *, avoids_dump: bool) -> BackupMethod:
     """Choose between a file copy and a database dump for one of `members`, the volumes that are backed up together.
 
@@ -98,17 +117,8 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
     if policy.method is BackupMethod.FILES or are_writers_stopped:
         return BackupMethod.FILES  # a stopped database cannot be dumped, but its files are complete
 
-    # The policy names a dump method. Unlike a custom hook, a built-in dump must cover all of the service's data.
     if policy.method is not BackupMethod.AUTO:
-        writer = require_writer(state, volume, policy)
-        is_built_in = policy.method is not BackupMethod.HOOK
-        written_names = _list_written_volumes(state, writer, members)
-        if is_built_in and len(written_names) > 1:
-            problem = f"a {policy.method} dump covers one volume, but its service writes to {', '.join(written_names)}"
-            raise BackupFailed(f"{problem}: remove 'backup.method'")
-        if is_built_in and len(writers) > 1:
-            problem = f"a {policy.method} dump does not cover what other services write to {volume.name}"
-            raise BackupFailed(f"{problem}: remove 'backup.method'")
+        require_covering_writer(state, volume, members)
         return policy.method
 
     needs_files = avoids_dump or bool(policy.exclusions)  # paths can be excluded only from a backup of files

@@ -1,6 +1,7 @@
 """Gather the facts for a plan's decision. After its changes are selected, this is all the I/O that it needs."""
 
 from swarmlet.api.agent_context import AgentContext
+from swarmlet.features.deployments.plan.backup_methods import require_possible_dumps
 from swarmlet.features.deployments.plan.conversions import plan_conversions
 from swarmlet.features.deployments.plan.core import (
     ConversionPlan,
@@ -21,9 +22,10 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 async def gather_facts(
     agent: AgentContext, inputs: ReconcileInput, parsed: ParsedRequest, request: PlanRequest, *, is_dry_run: bool
 ) -> PlanFacts:
-    """Examine a deploy, and measure what it touches. Raises `AdmissionError` if a database cannot be converted."""
+    """Examine a deploy, and measure what it touches. Raises `AdmissionError` for an impossible dump or conversion."""
     state = inputs.state
     stack = request.change.stack
+    await run_in_deploy_thread(require_possible_dumps, request.after, agent.vault, request.deployment)
     findings = await run_in_deploy_thread(collect_findings, inputs, agent.vault, parsed, request)
 
     volumes = list_volumes_to_measure(state, request)
