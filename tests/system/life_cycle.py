@@ -78,6 +78,7 @@ class Application:
         assert (backup["method"], view["state"], view["last_test"]["has_started_services"]) == (method, "ok", True)
         self.add("late")
         self.stack.cli("restore", "--volume", name, "--from", "latest", "--yes")
+        assert self.stack.cluster.agents[0].get(f"/v1/services/{self.stack.name}.app")["ready"] == 1
         assert self.list_notes() == notes
 
     def check_update(self, *risks: str, **changes: Any) -> dict[str, Any]:

@@ -67,3 +67,17 @@ def test_move_needs_force_for_an_account_that_the_entry_point_has_not_added(stac
     refusal = stack.cli("volume", "move", volume.name, volume.others()[0].name, "--yes", check=False)
 
     assert refusal.returncode and "loses 1 file outside volumes" in output(refusal) and "/etc/passwd" in output(refusal)
+
+
+def test_restore_of_a_volume_fails_if_its_service_does_not_start_unless_that_is_stopped(stack: Stack) -> None:
+    deploy(stack, "cloud")
+    name = stack.volume().name
+    stack.cli("volume", "snapshot", name, "own")
+    stack.shell("app", f"echo 9 >{DATA}/version")
+    stack.cli("volume", "snapshot", name, "newer")
+
+    failed = stack.cli("restore", "--volume", name, "--from", "newer", "--yes", check=False)
+
+    assert failed.returncode == 1 and "but its services are not ready" in output(failed), output(failed)
+    stack.cli("stop", stack.name)
+    stack.cli("restore", "--volume", name, "--from", "own", "--yes")

@@ -66,7 +66,7 @@ from swarmlet.features.projects.commands.names import require_project
 from swarmlet.features.volumes.commands.operations import (
     ByteCounter,
     VolumeArgument,
-    finish_operation,
+    finish_restore,
     print_repeated_restore,
 )
 from swarmlet.features.volumes.commands.transfers import ExportResult
@@ -371,7 +371,7 @@ def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest
     if reply.is_repeat and started.is_finished:
         print_repeated_restore(started)
         return
-    finish_operation(client, started, f"backup {backup.set_id} restored on {started.target}", detach=detach)
+    finish_restore(client, started, f"backup {backup.set_id} restored on {started.target}", detach=detach)
 
 
 @repository_app.command("ls")

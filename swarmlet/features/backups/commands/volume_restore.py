@@ -8,7 +8,7 @@ from swarmlet.client import ApiClient, ApiError
 from swarmlet.features.backups.commands import backup
 from swarmlet.features.backups.schema import BackupRestoreRequest
 from swarmlet.features.volumes.commands.operations import (
-    finish_operation,
+    finish_restore,
     print_repeated_restore,
 )
 from swarmlet.features.volumes.endpoints import GET_VOLUME, RESTORE_VOLUME
@@ -63,4 +63,4 @@ def restore_volume_snapshot(
     if started.is_finished:  # a new operation cannot be
         print_repeated_restore(started)
         return
-    finish_operation(client, started, f"restored on {started.target}", detach=detach)
+    finish_restore(client, started, f"restored on {started.target}", detach=detach)

@@ -7,9 +7,10 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.common_endpoints import LIST_NODES
+from swarmlet.api.common_endpoints import GET_SERVICE, LIST_NODES, LIST_SERVICES
 from swarmlet.api.queries import LossQuery
 from swarmlet.cli.completion import complete_names
+from swarmlet.cli.convergence import NotConverged, wait_converged
 from swarmlet.cli.losses import Destruction, destroy_all
 from swarmlet.cli.options import DRY_RUN, confirm, is_interactive
 from swarmlet.cli.output import ProgressPrinter, format_time, print_result, print_warnings
@@ -26,6 +27,7 @@ from swarmlet.features.volumes.endpoints import (
     VolumeRemovalQuery,
 )
 from swarmlet.features.volumes.schema import VolumeOperationView, VolumeView
+from swarmlet.model.ids import ServiceId, stack_of
 from swarmlet.model.quantities import format_size
 from swarmlet.model.warnings import WarningKind
 
@@ -107,6 +109,40 @@ def finish_operation(client: ApiClient, operation: VolumeOperationView, outcome:
     else:
         operation = wait_for_operation(client, operation, progress)
         print_result(operation, f"{names}: {outcome} after {progress.elapsed_s:.1f} s")
+
+
+def finish_restore(client: ApiClient, operation: VolumeOperationView, outcome: str, *, detach: bool) -> None:
+    """Do as `finish_operation`, and wait for the volumes' services too. Raises `NotConverged` if one is not ready."""
+    if detach:
+        finish_operation(client, operation, outcome, detach=True)
+        return
+    names = ", ".join(operation.volumes)
+    progress = ProgressPrinter()
+    operation = wait_for_operation(client, operation, progress)
+    try:
+        for service in _list_restarting_services(client, operation):
+            wait_converged(partial(client.latest.call, GET_SERVICE, service), None, progress)
+    except NotConverged as error:
+        raise NotConverged(
+            f"{names}: {outcome}, but its services are not ready. {error.cause}", error.remedy
+        ) from error
+    print_result(operation, f"{names}: {outcome} after {progress.elapsed_s:.1f} s")
+
+
+def _list_restarting_services(client: ApiClient, operation: VolumeOperationView) -> list[str]:
+    """Return the ids of the services that should become ready once a restore has ended."""
+    users = set[str]()
+    stacks_without_data = set[str]()
+    for volume in client.latest.call(LIST_VOLUMES):
+        if volume.name in operation.volumes:
+            users.update(volume.used_by)
+        elif volume.state in ("unavailable", "locked"):
+            stacks_without_data.update(stack_of(ServiceId(user)) for user in volume.used_by)
+
+    # A service may need another lost volume of its stack, also through a dependency. The user restores that one next.
+    awaited_ids = {user for user in users if stack_of(ServiceId(user)) not in stacks_without_data}
+    services = client.latest.call(LIST_SERVICES) if awaited_ids else []
+    return [service.id for service in services if service.id in awaited_ids and not service.is_stopped]
 
 
 def print_repeated_restore(operation: VolumeOperationView) -> None:
