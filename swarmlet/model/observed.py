@@ -380,7 +380,10 @@ class HostPorts(FrozenModel):
 
 
 class HostPathReport(FrozenModel):
-    """For each bind-mounted host path that is not assigned to a node yet, whether it has content on this node."""
+    """For each bind-mounted host path that is not assigned to a node yet, whether it has content on this node.
+
+    It also lists the node's devices, as `host_devices` describes.
+    """
 
     has_content: dict[PublicLocation, bool] = Field(default_factory=dict)
 
@@ -535,7 +538,10 @@ class ObservedNode(Struct, frozen=True):
     canaries: Mapping[ServiceId, CanaryCounts] = field(default_factory=dict)
     volumes: Mapping[VolumeId, CopyReport] = field(default_factory=dict)
     host_paths: Mapping[str, bool] = field(default_factory=dict)
-    """Whether each of `volume_claims.unassigned_host_paths` has content. A path is absent until it is checked."""
+    """Whether each of `volume_claims.unassigned_host_paths` has content. A path is absent until it is checked.
+
+    The node's devices are here too (`host_devices`).
+    """
     exceeded_limits: Mapping[StackName, ExceededLimit] = field(default_factory=dict)
     pool_decisions: tuple[PoolDecision, ...] = ()
     pulls: Mapping[str, PullProgress] = field(default_factory=dict)

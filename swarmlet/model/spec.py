@@ -9,6 +9,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
+from pathlib import PurePosixPath
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
@@ -119,6 +120,13 @@ SYSTEM_PATH_PATTERN = re.compile(
     r"|/etc/(group|hostname|hosts|localtime|machine-id|os-release|passwd|resolv\.conf|ssl|timezone)(/|$)"
 )
 """Host paths that hold system information, devices or sockets rather than application data."""
+ENGINE_SOCKETS = ("docker.sock", "podman.sock")
+TIME_ZONE_NAME = "/etc/timezone"
+"""Debian has not written it since version 13."""
+OPTIONAL_DIRECTORIES = frozenset(
+    {"/dev/disk", "/lib/modules", "/run/dbus", "/run/udev", "/sys/kernel/tracing", "/var/lib/docker", "/var/run/dbus"}
+)
+"""Programs look for the host's devices and daemons there, and do without. Docker mounts an empty directory too."""
 RUNTIME_DIRECTORY_PATTERN = re.compile(r"/run/[\w-]+/?$")
 """A program's own directory for its sockets and process ids. It is gone after a reboot."""
 FILE_NAME_PATTERN = re.compile(
@@ -207,6 +215,13 @@ class Mount(FrozenModel):
         is_runtime_directory = self.is_system_path and RUNTIME_DIRECTORY_PATTERN.match(self.source) is not None
         is_own_directory = self.is_writable_host_path or (is_runtime_directory and not self.read_only)
         return is_own_directory and self.create_source and not is_file
+
+    @property
+    def has_substitute(self) -> bool:
+        """Whether this bind mount works on a node that lacks its source."""
+        path = PurePosixPath(self.source)
+        is_optional = self.read_only and str(path) in OPTIONAL_DIRECTORIES
+        return is_optional or path.name in ENGINE_SOCKETS or str(path) == TIME_ZONE_NAME
 
     @property
     def is_system_path(self) -> bool:

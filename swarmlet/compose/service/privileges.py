@@ -258,7 +258,7 @@ class PrivilegeFields(ComposeMapping):
     )
     """Host devices: `SOURCE[:TARGET[:rwm]]`, a CDI name such as `nvidia.com/gpu=0`, or a mapping.
 
-    They must exist on the node.
+    A task [needs a node that has them](#host-devices).
     """
     sysctls = key(_read_sysctls, EMPTY, normalize=assignments_to_mapping, empty=EmptyRule.COLLECTION)
     """Namespaced kernel parameters."""

@@ -22,7 +22,7 @@ from swarmlet.workloads.controllers.scaling.autoscale import autoscale_scrape_ta
 
 
 class HostReportsComponent(AgentComponent):
-    """Gossips the tasks' resource usage, the cached images, and the host's busy ports and paths."""
+    """Gossips the tasks' resource usage, the cached images, and the host's busy ports, paths and devices."""
 
     def __init__(self, agent: AgentContext) -> None:
         self._cluster = cluster = agent.get(ClusterComponent)
@@ -64,4 +64,4 @@ class HostReportsComponent(AgentComponent):
     async def _report_host_paths(self) -> None:
         cluster = self._cluster
         publish = partial(cluster.membership.publish, HOST_PATHS_KEY)
-        await self._host_paths.report_unassigned(lambda: cluster.state, cluster.consensus.replica.changed, publish)
+        await self._host_paths.report(lambda: cluster.state, cluster.consensus.replica.changed, publish)

@@ -6,10 +6,11 @@ count only for an anti-affinity to itself.
 
 from collections.abc import Callable, Iterator
 
+from swarmlet.model.host_devices import list_missing_devices
 from swarmlet.model.ids import ServiceId, stack_of
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
-from swarmlet.model.quantities import format_size
+from swarmlet.model.quantities import format_name_list, format_size
 from swarmlet.model.service.placement import (
     LABEL_PREFIX,
     NODE_ID,
@@ -153,6 +154,17 @@ def placement_constraints(request: PlacementRequest, cluster: ClusterTopology) -
         return None
 
     if constraints:
+        yield NodeFilter(refusal, is_static=True)
+
+
+def host_devices_exist(request: PlacementRequest, cluster: ClusterTopology) -> NodeFilters:
+    """Reject nodes that are known to lack one of the task's paths below /dev."""
+
+    def refusal(node: SchedulerNode) -> str | None:
+        missing_paths = list_missing_devices(request.device_paths, node.reported_paths)
+        return f"has no {format_name_list(missing_paths)}" if missing_paths else None
+
+    if request.device_paths:
         yield NodeFilter(refusal, is_static=True)
 
 
@@ -336,7 +348,7 @@ def _format_cpus(value: float) -> str:
     return f"{value:.2f}".rstrip("0").rstrip(".")
 
 
-ELIGIBILITY_FILTERS = (platform_matches, image_architecture, placement_constraints)
+ELIGIBILITY_FILTERS = (platform_matches, image_architecture, placement_constraints, host_devices_exist)
 """The filters on a node's static attributes, regardless of load, liveness, cordons and taints."""
 
 FILTERS = (

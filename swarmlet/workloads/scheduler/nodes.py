@@ -5,7 +5,7 @@ its resources until it is gone, but does not count for spreading or anti-affinit
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Self
 
 from msgspec import Struct, field
@@ -34,6 +34,8 @@ class PlacementRequest(Struct, frozen=True):
     """The hash of the image's name, in the form in which nodes report their cached images."""
     host_ports: tuple[int, ...] = ()
     """Ports that the task binds directly on its node."""
+    device_paths: tuple[str, ...] = ()
+    """Paths below /dev that must exist on the task's node. Other tasks may use them too."""
     allocated: AllocatedDevices = field(default_factory=dict)
     """The devices assigned to an already placed task."""
     is_global: bool = False
@@ -91,6 +93,8 @@ class SchedulerNode(Struct):
     """The name hashes of the images that the node has cached."""
     failed_pulls: frozenset[tuple[str, str]] = frozenset()
     """The (stack, image name hash) pairs for which a pull recently failed on this node."""
+    reported_paths: Collection[str] = ()
+    """The host paths that the node has reported, from which `list_missing_devices` tells the devices that it lacks."""
     distances_ms: Mapping[NodeId, int] = field(default_factory=dict)
     """The round-trip times that the node has measured to its distant peers."""
     stacks_with_data: frozenset[StackName] = frozenset()

@@ -149,6 +149,8 @@ class FakeCluster:
     """Nodes whose failure a majority confirms, in addition to those this leader sees as dead."""
     hosts_there: set[NodeId] = field(default_factory=set)
     """Failed nodes whose host is still up and only the agent is down."""
+    device_paths: dict[NodeId, list[str]] = field(default_factory=dict)
+    """The listing of /dev that each node reports."""
     filled_paths: set[tuple[str, str]] = field(default_factory=set)
     """The (node, host path) pairs that have content."""
     image_volumes: dict[str, tuple[str, ...]] = field(default_factory=dict)
@@ -371,6 +373,7 @@ class FakeCluster:
             known = {task.id for task in state.tasks_on(node.id)}
             kept = {id_: status for id_, status in self.nodes[node.id].tasks.items() if id_ in known}
             answers = {path: (node.id, path) in self.filled_paths for path in paths}
+            answers |= dict.fromkeys(self.device_paths.get(node.id, ()), True)
             self.nodes[node.id] = replace(self.nodes[node.id], tasks=kept, host_paths=answers)
             for task in state.tasks_on(node.id):
                 if task.id in chosen:

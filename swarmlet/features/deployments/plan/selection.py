@@ -14,6 +14,7 @@ from swarmlet.features.deployments.plan.access import keep_host_modes
 from swarmlet.features.deployments.plan.adopted_paths import build_adoption_marks, omit_old_copies
 from swarmlet.features.deployments.plan.bundles import BundleWrites
 from swarmlet.features.deployments.plan.core import MountedFiles, PlanRequest, wants_snapshot
+from swarmlet.features.deployments.plan.devices import require_devices
 from swarmlet.features.deployments.plan.displacement import choose_recorded_place
 from swarmlet.features.deployments.plan.edits import load_mounted_values
 from swarmlet.features.deployments.plan.lost_values import remember_variables, require_variables
@@ -103,6 +104,7 @@ def select_changes(
         writes = writes.merge(remember_variables(state, stack, request))
 
     after = state.after(preview.merge(writes))
+    require_devices(snapshot, after, stack)
     if deployment.updates and not bundles.missing:
         require_no_later_change(state, after, deployment)
     return PlanRequest(

@@ -377,6 +377,7 @@ def _skip_repeats(requests: Sequence[PlacementRequest]) -> Iterator[PlacementReq
 def _hash_requirements(offer: MachineOffer, request: PlacementRequest) -> str:
     """Return the key under which a pool's history records that this server size rejected this kind of task."""
     names = f"{offer.size} {request.service} {request.image} {request.host_ports}".encode()
+    names += " ".join(request.device_paths).encode()
     return hashlib.sha256(names + encode(request.reservations) + encode(request.placement)).hexdigest()[:16]
 
 

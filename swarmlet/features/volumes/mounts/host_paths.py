@@ -14,6 +14,7 @@ from pathlib import Path
 
 from swarmlet._util import strict_paths
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
+from swarmlet.model.host_devices import LISTED_DIRECTORIES, LISTED_PATHS_MAX, UNLISTED_PATTERN
 from swarmlet.model.observed import HostPathReport
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import unassigned_host_paths
@@ -21,7 +22,7 @@ from swarmlet.model.volume_claims import unassigned_host_paths
 PROBE_TIMEOUT_S = 2.0
 THREADS_MAX = 256
 REPORT_INTERVAL_S = 5.0
-"""How often paths are looked at again while the leader has not chosen their node."""
+"""How often devices are listed, and paths are looked at again while the leader has not chosen their node."""
 PAUSE_S = 0.1
 """The shortest time between two reports, which bounds the work during a large deploy."""
 
@@ -59,6 +60,21 @@ def _read_file_state(path: str) -> PathState:
         return PathState.UNKNOWN
 
 
+def list_devices(root: str = "") -> list[str]:
+    """List the devices below `root`, in the form of `model.host_devices`. They are in memory, so this cannot hang."""
+    paths: list[str] = []
+    for directory in LISTED_DIRECTORIES:
+        try:
+            entries = [f"{directory}/{name}" for name in os.listdir(root + directory)]  # noqa: PTH208
+        except OSError:
+            continue
+        # A name that is not UTF-8 cannot be sent, and no Compose file can name it.
+        entries = [entry for entry in entries if entry.isprintable() and not UNLISTED_PATTERN.match(entry)]
+        if len(paths) + len(entries) < LISTED_PATHS_MAX:
+            paths += [f"{directory}/", *sorted(entries)]
+    return paths
+
+
 class HostPathProber:
     """Reads the state of host paths, with a deadline."""
 
@@ -81,17 +97,21 @@ class HostPathProber:
         await asyncio.wait([result], timeout=self._timeout_s)
         return result.result() if result.done() else PathState.UNKNOWN
 
-    async def report_unassigned(
-        self, state: Callable[[], ClusterState], changed: ChangeSignal, publish: Callable[[HostPathReport | None], None]
+    async def report(
+        self,
+        state: Callable[[], ClusterState],
+        changed: ChangeSignal,
+        publish: Callable[[HostPathReport | None], None],
+        read_devices: Callable[[], list[str]] = list_devices,
     ) -> None:
-        """Publish whether each host path that is not assigned to a node yet has content here, until cancelled."""
+        """Publish this node's devices, and whether each host path without a node has content here, until cancelled."""
         published: dict[str, bool] = {}
         with subscribe_to_signals(changed) as woken:
             while True:
                 woken.clear()
                 paths = sorted(unassigned_host_paths(state()))
                 states = await asyncio.gather(*map(self.probe, paths))
-                has_content = {}
+                has_content = dict.fromkeys(read_devices(), True)
                 for path, path_state in zip(paths, states, strict=True):
                     if path_state is not PathState.UNKNOWN:
                         has_content[path] = path_state is PathState.HAS_CONTENT
@@ -100,7 +120,7 @@ class HostPathProber:
                     publish(HostPathReport(has_content=has_content) if has_content else None)
 
                 await asyncio.sleep(PAUSE_S)
-                await (wait_for_event(woken, REPORT_INTERVAL_S) if paths else woken.wait())
+                await wait_for_event(woken, REPORT_INTERVAL_S)
 
     def _run(self, path: str, loop: asyncio.AbstractEventLoop) -> None:
         """Read a path's state in its own thread, and pass the result to the event loop."""

@@ -341,7 +341,7 @@ class PodmanRuntime:
                 return await self._create_once(payload, spec, network)
             except EngineRefused as refused:
                 missing_mount = host_paths.find_missing_mount(spec.template.mounts, str(refused))
-                if missing_mount is not None and substitutes.has_substitute(missing_mount):
+                if missing_mount is not None and missing_mount.has_substitute:
                     payload = await self._substitute_source(payload, missing_mount)
                 elif missing_mount is not None and missing_mount.may_create_source_directory:
                     await asyncio.to_thread(host_paths.create_mount_source, missing_mount)

@@ -6,24 +6,10 @@ A substitute is mounted only if the path itself is missing. It gives a task no m
 from pathlib import Path, PurePosixPath
 
 from swarmlet._util import strict_paths
-from swarmlet.model.spec import Mount
+from swarmlet.model.spec import ENGINE_SOCKETS, TIME_ZONE_NAME, Mount
 from swarmlet.node.runtime.lease_files import replace_file
 
-ENGINE_SOCKETS = ("docker.sock", "podman.sock")
-TIME_ZONE_NAME = "/etc/timezone"
-"""Debian has not written it since version 13."""
 LOCAL_TIME = Path("/etc/localtime")
-OPTIONAL_DIRECTORIES = frozenset(
-    {"/dev/disk", "/lib/modules", "/run/dbus", "/run/udev", "/sys/kernel/tracing", "/var/lib/docker", "/var/run/dbus"}
-)
-"""Programs look for the host's devices and daemons there, and do without. Docker mounts an empty directory too."""
-
-
-def has_substitute(mount: Mount) -> bool:
-    """Return whether a bind mount works on a node that lacks its source."""
-    path = PurePosixPath(mount.source)
-    is_optional = mount.read_only and str(path) in OPTIONAL_DIRECTORIES
-    return is_optional or path.name in ENGINE_SOCKETS or str(path) == TIME_ZONE_NAME
 
 
 def provide_substitute(mount: Mount, folder: Path, engine_socket: str) -> str:

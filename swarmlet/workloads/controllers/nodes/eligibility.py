@@ -10,11 +10,14 @@ Capacity, and rules that apply only to new tasks, belong to the scheduler.
 - A global service runs on every matching node that is up and would not evict it. Like a Kubernetes DaemonSet, it
   ignores cordons.
 - A node whose facts have not arrived yet is assumed to match. Voters can change automatically, so `node.role` affects
-  placement but never causes an eviction.
+  placement but never causes an eviction. Nor does a missing device, since its task may still be of use without it.
 """
 
 from collections.abc import Container, Mapping
 
+from msgspec.structs import replace
+
+from swarmlet.model.host_devices import list_missing_devices, list_required_devices
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
@@ -73,10 +76,10 @@ class NodeEligibility:
 
     def allows_service(self, node: Node, spec: ServiceSpec, *, has_task: bool = False) -> bool:
         """Return whether the node's constraints, taints and drain state allow a task of the service."""
-        # No-schedule taints and `node.role` constraints keep new tasks away, but never remove an existing one.
+        # No-schedule taints, `node.role` constraints and missing devices keep new tasks away, but remove none.
         if not has_task:
             is_tainted = any(_is_untolerated(taint, spec) for taint in node.taints)
-            if is_tainted or not self._has_role_for(spec, node.id):
+            if is_tainted or not self._has_role_for(spec, node.id) or self._lacks_device_for(spec, node.id):
                 return False
         return not must_leave_node(node, spec) and not self.ineligibility_reason(spec, node.id)
 
@@ -89,6 +92,13 @@ class NodeEligibility:
             if constraint.attribute == ROLE and not constraint.is_satisfied_by(scheduler_node.role):
                 return False
         return True
+
+    def _lacks_device_for(self, spec: ServiceSpec, node: NodeId) -> bool:
+        """Return whether the node is known to lack one of the service's host devices."""
+        scheduler_node = self._nodes.get(node)
+        if scheduler_node is None:
+            return False
+        return bool(list_missing_devices(list_required_devices(spec.template), scheduler_node.reported_paths))
 
     def is_pinned_by_data(self, service: ServiceId) -> bool:
         """Return whether local volumes tie the service, or another member of its pod, to particular nodes."""
@@ -108,7 +118,7 @@ class NodeEligibility:
             return False
         if scheduler_node.cordoned or scheduler_node.disk_failed or scheduler_node.lacks_log:
             return False
-        if _is_damaged_for(scheduler_node, spec.template):
+        if _is_damaged_for(scheduler_node, spec.template) or self._lacks_device_for(spec, node):
             return False
         if any(_is_untolerated(taint, spec) for taint in scheduler_node.taints):
             return False
@@ -154,11 +164,12 @@ class NodeEligibility:
 def _run_eligibility_filters(spec: ServiceSpec, node: SchedulerNode) -> str:
     """Return why the scheduler's filters for constraints and platform reject the node; empty if they accept it."""
     # `node.role` constraints are left out. A node's role changes whenever the leader picks other Raft voters, and that
-    # must not evict tasks.
+    # must not evict tasks. The same goes for a device that is unplugged.
     constraints = tuple(constraint for constraint in spec.placement.constraints if constraint.attribute != ROLE)
     placement = spec.placement.model_copy(update={"constraints": constraints})
     spec_without_roles = spec.model_copy(update={"placement": placement})
     request = build_placement_request(_NO_SERVICE, spec.template, spec_without_roles)
+    request = replace(request, device_paths=())
     refusal = PreparedRules.for_request(request, _NO_CLUSTER, _RULES).rejection_reason(node)
     return f"{node.name}: {refusal}" if refusal else ""
 

@@ -16,6 +16,7 @@ from functools import reduce
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet.model.host_devices import list_required_devices
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, ServiceId, stack_of
 from swarmlet.model.image_cache import image_name_hash
@@ -231,6 +232,7 @@ def build_scheduler_node(
         images=frozenset(facts.images if facts else ()),
         damaged_images=frozenset(observed.node_problems.damaged_images if observed else ()),
         failed_pulls=failed_image_pulls(observed, now) if observed else frozenset(),
+        reported_paths=observed.host_paths if observed else (),
         distances_ms=observed.distances_ms if observed else {},
         disk_failed=observed is not None and observed.node_problems.disk_failed,
         lacks_log=observed is not None and observed.connectivity.lacks_log,  # it does not receive the Raft log
@@ -262,6 +264,7 @@ def build_placement_request(
         priority=spec.priority if spec else 0,
         image=image_name_hash(template.image),
         host_ports=template.host_ports,
+        device_paths=tuple(list_required_devices(template)),
         is_global=spec is not None and spec.mode is ServiceMode.GLOBAL,
     )
 
@@ -274,16 +277,19 @@ def merge_pod_request(first_request: PlacementRequest, members: Iterable[Service
     reservations = []
     placements = []
     host_ports: list[int] = []
+    device_paths: set[str] = set()
     for member in members:
         request = build_placement_request(member.id, member.spec.template, member.spec)
         reservations.append(request.reservations)
         placements.append(request.placement)
         host_ports.extend(request.host_ports)
+        device_paths.update(request.device_paths)
     return replace(
         first_request,
         reservations=sum_resources(reservations),
         placement=_merge_placements(first_request.placement, placements),
         host_ports=tuple(sorted(set(host_ports))),
+        device_paths=tuple(sorted(device_paths)),
         is_global=False,  # only replicated services form pods
     )
 
