@@ -423,7 +423,7 @@ class HttpExchange:
         if now > self._continue_deadline:
             self._continue_deadline = NEVER
             is_client_waiting = not self._request_body_bytes and not self._is_request_complete
-            if is_client_waiting and self.status < FINAL_STATUS_MIN:
+            if is_client_waiting and self.status < FINAL_STATUS_MIN and self.status != SWITCHING_PROTOCOLS:
                 self._send_continue(ResponseHead(CONTINUE, []))
                 self._downstream.flush()
         if now <= self._response_deadline or self.rule is None:

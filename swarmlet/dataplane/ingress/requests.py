@@ -74,8 +74,7 @@ def _apply_control_headers(head: RequestHead, version: str, control_headers: Con
     connection = control_headers.get(b"connection", b"")
     if connection:
         head.fields = strip_connection_headers(head.fields, connection)
-        may_upgrade = version != HTTP_1_0 and head.body_bytes == 0
-        if may_upgrade and b"upgrade" in connection.lower():
+        if version != HTTP_1_0 and b"upgrade" in connection.lower():
             head.upgrade = _filter_upgrades(control_headers.get(b"upgrade", b""))
 
 

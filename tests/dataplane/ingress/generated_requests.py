@@ -156,14 +156,14 @@ class RecordingService:
 
     def __init__(self) -> None:
         self.address = Address("127.0.0.1", 0)
-        self._requests: list[Request] = []
+        self.requests: list[Request] = []
 
     async def receive(self, port: int, version: str, request: Request) -> Request | int:
         """Send a request through the proxy at `port`. Return it as it arrives, or the status of the proxy's reply."""
-        self._requests.clear()
+        self.requests.clear()
         status = await send(port, version, request)
-        assert len(self._requests) == (status == REACHED), (request, status, self._requests)
-        return self._requests[0] if self._requests else status
+        assert len(self.requests) == (status == REACHED), (request, status, self.requests)
+        return self.requests[0] if self.requests else status
 
     async def serve_http1(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while True:
@@ -182,7 +182,7 @@ class RecordingService:
                 request.trailers = [(name.lower(), value) for name, value in await _read_lines(reader)]
             else:
                 request.body = await reader.readexactly(int(request.group_headers().get("content-length", "0")[0]))
-            self._requests.append(request)
+            self.requests.append(request)
             writer.write(b"HTTP/1.1 %d \r\nContent-Length: 0\r\n\r\n" % REACHED)
 
     async def serve_http2(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -206,7 +206,7 @@ class RecordingService:
                     case h2.events.TrailersReceived():
                         requests[event.stream_id].trailers = [(str(name), str(text)) for name, text in event.headers]
                     case h2.events.StreamEnded():
-                        self._requests.append(requests.pop(event.stream_id))
+                        self.requests.append(requests.pop(event.stream_id))
                         connection.send_headers(event.stream_id, [(":status", str(REACHED))], end_stream=True)
             writer.write(connection.data_to_send())
 

@@ -31,6 +31,7 @@ from tests.dataplane.ingress.generated_requests import (
     send,
 )
 from tests.dataplane.ingress.ingress_builders import a_rule, an_ingress
+from tests.dataplane.ingress.test_transparency import PIPELINE
 
 pytestmark = pytest.mark.full
 
@@ -51,6 +52,7 @@ class StricterCase(NamedTuple):
     versions: tuple[str, ...] = (HTTP1, HTTP2)
 
 
+UPGRADE_WITH_BODY = [("Upgrade", "tcp"), ("Content-Length", "1")]
 STRICTER_CASES = [
     StricterCase("Clients resolve `..` themselves, so it is an attack.", Request(target="/a/../b"), 400),
     StricterCase("Services resolve this spelling of `..` too.", Request(target="/a/%2e%2E/b"), 400),
@@ -65,9 +67,9 @@ STRICTER_CASES = [
     StricterCase("A client could forge its address.", Request(headers=[("Forwarded", "for=forged")]), Request()),
     StricterCase("PHP reads it as X-Real-IP.", Request(headers=[("X.Real.IP", "forged")]), Request()),
     StricterCase(
-        "The parser cannot tell where the new protocol begins after a body. A server may ignore an upgrade.",
-        Request("POST", headers=[("Connection", "Upgrade"), ("Upgrade", "tcp"), ("Content-Length", "1")], body=b"a"),
-        Request("POST", headers=[("Content-Length", "1")], body=b"a"),
+        "A service that declines the upgrade could take the body for another request, unless it has to close.",
+        Request("POST", headers=[("Connection", "Upgrade"), *UPGRADE_WITH_BODY], body=b"a"),
+        Request("POST", headers=[("Connection", "Upgrade, close"), *UPGRADE_WITH_BODY], body=b"a"),
         (HTTP1,),
     ),
 ]
@@ -77,6 +79,7 @@ SHARED_CHANGES = [
     Request(headers=[("X-Forwarded-For", "forged"), ("X-Forwarded-Prefix", "forged"), ("X-Real-IP", "forged")]),
     Request(headers=[("TE", "trailers")]),
     Request("POST"),
+    Request(headers=[("Connection", "Upgrade"), ("Upgrade", "tcp")]),
     Request(target="/a%2"),
     Request(headers=[("Expect", "money")]),
 ]
@@ -196,3 +199,18 @@ async def test_ingress_is_stricter_only_as_listed(tmp_path: Path) -> None:
         for request in SHARED_CHANGES:
             ours, theirs = await proxies.receive(HTTP1, request)
             assert describe(ours) == describe(theirs), request
+
+
+async def test_pipelined_requests_arrive_as_through_traefik(tmp_path: Path) -> None:
+    data = b"".join(encoded for _, encoded in PIPELINE)
+    arrivals = []
+    async with both_proxies(tmp_path, HTTP1) as proxies, asyncio.timeout(DEADLINE_S):
+        for port in (proxies.ingress_port, proxies.traefik_port):
+            proxies.service.requests.clear()
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(data)
+            await reader.read(-1)
+            writer.close()
+            arrivals.append([(request.method, request.target, request.body) for request in proxies.service.requests])
+
+    assert arrivals[0] == arrivals[1] and len(arrivals[0]) == len(PIPELINE)

@@ -103,6 +103,42 @@ async def test_unknown_method_may_arrive_in_pieces_on_a_used_connection() -> Non
     assert {head.partition(b" HTTP")[0] for head in web.asked[1::2]} == {b"GET /"}
 
 
+FAKE = b"\r\n\r\nBAN /fake HTTP/1.1\r\n\r\n"
+PIPELINE = [
+    (Request("GET", "/1"), a_request("/1")),
+    (Request("BAN", "/2", body=FAKE), a_request("/2", "BAN", HOST, f"Content-Length: {len(FAKE)}") + FAKE),
+    (
+        Request("PU", "/3", body=FAKE + b"0"),
+        a_request("/3", "PU", HOST, "Transfer-Encoding: chunked")
+        + b"%016X;a=1\r\n%b\r\n1\r\n0\r\n0\r\n\r\n" % (len(FAKE), FAKE),
+    ),
+    (
+        Request("POST", "/%C3%BC"),
+        a_request("/\xc3\xbc", "POST", HOST, "Transfer-Encoding: chunked") + b"00\r\nA: b\r\n\r\n",
+    ),
+    (Request("PROPOSE", "/5"), b"\r\n" + a_request("/5", "PROPOSE", HOST, CLOSE)),
+]
+"""Requests, each with the bytes that send it."""
+
+
+@pytest.mark.scaled
+async def test_pipelined_requests_may_have_any_method_wherever_a_read_ends() -> None:
+    data = b"".join(encoded for _, encoded in PIPELINE)
+    expected = [(request.method, request.target, request.body) for request, _ in PIPELINE]
+    cuts = Random(0).sample(range(1, len(data)), scaled(len(data) - 1))
+    async with a_recording_service() as web, an_ingress(to=[web.address]) as served:
+        for cut in (0, *cuts):
+            web.requests.clear()
+            reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+            writer.write(data[:cut])
+            await served.ask(a_request(host="other.example.org"), until=b"\r\n\r\n")  # the first piece is read by then
+            writer.write(data[cut:])
+            await asyncio.wait_for(reader.read(-1), DEADLINE_S)
+            writer.close()
+
+            assert [(request.method, request.target, request.body) for request in web.requests] == expected, cut
+
+
 async def test_text_within_a_pipelined_request_is_not_taken_for_a_request_line() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served, asyncio.timeout(DEADLINE_S):
         reader, writer = await asyncio.open_connection("127.0.0.1", served.port)

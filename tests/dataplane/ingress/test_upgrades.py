@@ -135,3 +135,90 @@ async def test_many_pipelined_failed_upgrades_are_all_answered() -> None:
         answer = await served.ask(request + a_request("/", "GET", HOST, "Connection: close"))
 
     assert answer.count(b"HTTP/1.1 404 ") == 500 and answer.endswith(b"ok")
+
+
+BODIES = {
+    "length": ("Content-Length: 4", b"\r\n\r\n"),
+    "chunks": ("Transfer-Encoding: chunked", b"4\r\n\r\n\r\n\r\n0\r\nA: b\r\n\r\n"),
+}
+with_each_body = pytest.mark.parametrize(("framing", "body"), BODIES.values(), ids=BODIES)
+
+
+@with_each_body
+@pytest.mark.parametrize("is_early", [False, True], ids=["after-the-body", "before-the-body"])
+@pytest.mark.parametrize("options", ["Upgrade", "close, Upgrade"])
+async def test_request_with_a_body_is_upgraded(framing: str, body: bytes, is_early: bool, options: str) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        assert b"\r\nUpgrade: websocket\r\n" in await reader.readuntil(b"\r\n\r\n")
+        received = b"" if is_early else await reader.readexactly(len(body))
+        writer.write(SWITCHED)
+        writer.write(received + await reader.read(-1))
+        writer.close()
+
+    head = a_request("/", "POST", HOST, f"Connection: {options}", "Upgrade: websocket", framing)
+    raw = b"\r\nGET /raw HTTP/1.1\r\n\r\n"
+    async with a_server(serve) as web_, an_ingress(to=[web_]) as served, asyncio.timeout(DEADLINE_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        writer.write(head if is_early else head + body + raw)
+        assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 101 ")
+        writer.write(body + raw + b"more" if is_early else b"more")
+        writer.write_eof()
+        assert await reader.read(-1) == body + raw + b"more"
+        writer.close()
+
+
+@with_each_body
+async def test_task_that_declines_an_upgrade_with_a_body_gets_no_more_on_that_connection(
+    framing: str, body: bytes
+) -> None:
+    """Some servers do not read such a body, and would take it for the next request."""
+    heads = []
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        heads.append(await reader.readuntil(b"\r\n\r\n"))
+        if b"Upgrade" in heads[-1]:
+            await reader.readexactly(len(body))
+        writer.write(OK)
+        assert not await reader.read(-1)
+
+    async with a_server(serve) as web_, an_ingress(to=[web_]) as served:
+        first = a_request("/1", "POST", HOST, *SWITCH, framing) + body
+        answer = await served.ask(first + a_request("/2", "GET", HOST, "Connection: close"))
+
+    assert answer.count(b"\r\n\r\nok") == 2
+    assert b"\r\nConnection: Upgrade, close\r\n" in heads[0] and heads[1].startswith(b"GET /2 ")
+
+
+async def test_response_to_an_earlier_request_does_not_decline_a_pipelined_upgrade() -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while b"Upgrade" not in await reader.readuntil(b"\r\n\r\n"):
+            writer.write(OK)
+        writer.write(SWITCHED)
+        writer.write(await reader.readexactly(6))
+
+    async with a_server(serve) as web_, an_ingress(to=[web_]) as served:
+        await served.ask(a_request() + a_request("/", "GET", HOST, *SWITCH) + b"\0early", until=b"\0early")
+
+
+async def test_upgrade_during_a_stalled_upload_keeps_the_backpressure() -> None:
+    is_stalled, stop = asyncio.Event(), asyncio.Event()
+
+    async def deaf(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.transport.pause_reading()  # type: ignore[attr-defined]
+        await is_stalled.wait()
+        writer.write(SWITCHED)
+        await stop.wait()
+
+    async with a_server(deaf) as web_, an_ingress(to=[web_]) as served, asyncio.timeout(DEADLINE_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        writer.write(a_request("/", "POST", HOST, *SWITCH, f"Content-Length: {1 << 30}") + bytes(32 << 20))
+        await until(lambda: any(task.transport.get_write_buffer_size() > 1 << 16 for task in served.ingress.upstreams))  # type: ignore[union-attr]
+        is_stalled.set()
+        await reader.readuntil(b"\r\n\r\n")
+        for _ in range(20):
+            await served.ask(a_request(host="other.example.org"), until=b"\r\n\r\n")  # gives the ingress time to read
+
+        (upstream,) = served.ingress.upstreams
+        assert upstream.transport is not None and upstream.transport.get_write_buffer_size() < 2 << 20
+        stop.set()
+        writer.transport.abort()

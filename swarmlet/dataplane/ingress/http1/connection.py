@@ -40,12 +40,11 @@ class Http1Connection(HttpConnection):
             self.write_to_transport(chunks[0] if len(chunks) == 1 else b"".join(chunks))
 
     def _end_body(self, trailers: Fields) -> None:
-        """Send the end of a message: the last chunk with the trailers, or an EOF on an upgraded connection."""
+        """Send the end of a message, which for a chunked one is the last chunk with the trailers."""
         if self._is_chunked:
             self._write_buffer += (b"0\r\n", *(b"%b: %b\r\n" % field for field in trailers), b"\r\n")
+            self._is_chunked = False
         self.flush()
-        if self._is_upgraded:
-            self._half_close()
 
     def _half_close(self) -> None:
         """End the sending direction. Close the connection if the peer has ended too, or half-close is unsupported."""

@@ -3,6 +3,7 @@
 - llhttp parses strictly. Duplicate lengths, a length with chunked encoding, folded lines, bare line feeds and the like
   are rejected and close the connection. Heads are always re-serialized, never forwarded verbatim.
 - llhttp knows a fixed list of methods. A request with another one is parsed again under a stand-in.
+- An upgrade begins after its request's body. Bytes after that are held until the task has accepted or declined it.
 - Pipelined requests are queued, and reading from the client pauses in the meantime.
 - A response that precedes the end of its request closes the connection, since the next bytes could be body or request.
 - Timeouts apply to the head, between requests, and to clients that stall while sending or receiving a body.
@@ -32,6 +33,7 @@ from swarmlet.dataplane.ingress.heads import (
     has_body,
 )
 from swarmlet.dataplane.ingress.http1.connection import Http1Connection, reply_for_parser_error
+from swarmlet.dataplane.ingress.http1.splitting import RequestSplitter
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 from swarmlet.dataplane.ingress.requests import HTTP_1_0, METHOD, build_request_head, closes_connection
 from swarmlet.dataplane.ingress.targets import encode_non_ascii
@@ -86,12 +88,10 @@ class Http1Downstream(Http1Connection):
         self.account = account
         self._peer = ClientInfo("", is_secure=False, port=0)
         self._parser = HttpRequestParser(self)
+        self._splitter = RequestSplitter()
         self._is_between_requests = True
         self._request_start = b""
-        """The bytes of the current request up to the read that ends its first line, in case they need a repair.
-
-        It is empty for a request that began within a read, because the parser does not tell where.
-        """
+        """The bytes of the current request up to the read that ends its first line, in case they need a repair."""
         self._replaced_method = b""
         """The client's method, if the parser was given `STAND_IN_METHOD`."""
         self._target = b""
@@ -100,7 +100,7 @@ class Http1Downstream(Http1Connection):
         self._bytes_since_progress = 0
         """Bytes received since the parser last completed a head, a body chunk or a message."""
         self._non_body_bytes = 0
-        """The bytes of the current read that were not body data."""
+        """The bytes of the current part of a read that were not body data."""
         self._carried_bytes = 0
         """An upper bound on the bytes of an unfinished header that the parser may hold from an earlier read."""
         self._current: _PendingRequest | None = None
@@ -113,7 +113,7 @@ class Http1Downstream(Http1Connection):
         self._is_unused = True
         """True until the client's first bytes arrive."""
         self._is_upgrade_pending = False
-        """True after a request with `Upgrade`, unless the service has declined the upgrade."""
+        """True after the end of a request with `Upgrade`, unless the service has declined the upgrade."""
         self._bytes_after_upgrade = b""
         """The bytes after an upgrade request, kept until the service's response shows how to interpret them."""
         self._discards_input = False
@@ -159,7 +159,7 @@ class Http1Downstream(Http1Connection):
             return
 
         # `_current` is the request being answered, and `_incoming` is the request whose body is still arriving.
-        if self._is_upgraded and self._current is not None:
+        if self._is_upgraded and self._current is not None and self._incoming is None:
             self._current.exchange.on_request_body(data)
             self._current.exchange.flush_request()
         elif self._is_upgrade_pending:
@@ -185,7 +185,19 @@ class Http1Downstream(Http1Connection):
         return first_bytes.startswith(HTTP2_PREFACE_START) if tls is None else tls.selected_alpn_protocol() == "h2"
 
     def _parse(self, data: bytes) -> None:
-        """Feed received bytes to the parser, which calls the `on_...` methods, and reject an invalid request."""
+        """Parse received bytes, one head or body at a time, up to the end of the last request or of an upgrade."""
+        start = 0
+        while start < len(data) and not self._discards_input and not self._is_upgrade_pending:
+            end = self._splitter.advance(data, start)
+            self._parse_part(data[start:end])
+            start = end
+        if self._is_upgrade_pending:
+            self._bytes_after_upgrade = data[start:]
+            if self._is_upgraded and self._current is not None:  # the task did not wait for the body
+                self._relay_bytes_after_upgrade(self._current.exchange)
+
+    def _parse_part(self, data: bytes) -> None:
+        """Feed bytes to the parser, which calls the `on_...` methods, and reject an invalid request."""
         self._bytes_since_progress += len(data)
         self._non_body_bytes = len(data)
         if self._is_between_requests:
@@ -193,26 +205,26 @@ class Http1Downstream(Http1Connection):
             self._request_start = data
         elif self._request_start:
             self._request_start += data
-        rest = None
         refusal = None
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
-            rest = data[upgrade.args[0] :]  # the argument is the offset at which the parser stopped
+            assert upgrade.args[0] == len(data), "the parser stops after the head, which also ends the part"
+            self._resume_after_upgrade_head()
         except HttpParserError as error:
             refusal = reply_for_parser_error(error)
         # Within `except`, this error would replace the context by which the next one names its cause.
         if refusal is not None and not self._repair_request_line():
             self._refuse(refusal)
-        if self._request_start and (b"\n" in self._request_start or len(self._request_start) > REQUEST_LINE_BYTES_MAX):
-            self._request_start = b""
+        if self._request_start:
+            line_start = self._request_start.lstrip(b"\r\n")
+            is_repairable = b"\n" not in line_start and len(line_start) <= REQUEST_LINE_BYTES_MAX
+            self._request_start = line_start if is_repairable else b""
 
         has_parser_progressed = self._bytes_since_progress == 0  # its callbacks reset the count
         if has_parser_progressed:
             # The count is 0, but this read may have ended with the start of another header, which uses memory.
             self._carried_bytes = self._non_body_bytes
-        if rest is not None:
-            self._handle_bytes_after_upgrade(rest)
         elif self._bytes_since_progress > limits.HEAD_BYTES_MAX:
             self._refuse(IngressGeneratedResponse(431, f"the request headers exceed {limits.HEAD_BYTES_MAX} bytes"))
 
@@ -238,7 +250,7 @@ class Http1Downstream(Http1Connection):
         self._restart_parser()
         self._replaced_method = self._replaced_method or method
         self._bytes_since_progress = 0
-        self._parse(repaired_line + newline + rest)
+        self._parse_part(repaired_line + newline + rest)
         return True
 
     def _restart_parser(self) -> None:
@@ -248,21 +260,18 @@ class Http1Downstream(Http1Connection):
         self._fields = []
         self._control_headers = {}
 
-    def _handle_bytes_after_upgrade(self, rest: bytes) -> None:
-        """Handle the bytes after an upgrade request (RFC 9110, 7.8).
+    def _resume_after_upgrade_head(self) -> None:
+        """Make the parser read the body of an upgrade request (RFC 9110, 7.8), if it has one.
 
-        The parser (llhttp) treats all of them as the new protocol, even a declared body. To make it read that body, it
-        is fed a synthetic head with the same framing.
+        The parser (llhttp) treats all bytes after that head as the new protocol. So a new one is fed a synthetic head
+        with the same framing.
         """
         if self._needs_synthetic_head:
             assert self._incoming is not None
             length = self._incoming.exchange.request.body_bytes
             framing = "Transfer-Encoding: chunked" if length == UNKNOWN_LENGTH else f"Content-Length: {length}"
+            self._restart_parser()
             self._parser.feed_data(f"POST / HTTP/1.1\r\n{framing}\r\n\r\n".encode())
-        if self._is_upgrade_pending:
-            self._bytes_after_upgrade = rest  # kept until the service accepts or declines the upgrade
-        elif rest and not self._discards_input:
-            self._parse(rest)
 
     def on_message_begin(self) -> None:
         """Note that the next bytes continue a request."""
@@ -294,7 +303,7 @@ class Http1Downstream(Http1Connection):
         self._fields = []
         self._control_headers = {}
         if self._needs_synthetic_head:
-            # This head is not the client's. `_handle_bytes_after_upgrade` made it up, to have the parser read a body.
+            # This head is not the client's. `_resume_after_upgrade_head` made it up, to have the parser read a body.
             self._needs_synthetic_head = False
             return
         if self._discards_input:
@@ -314,11 +323,10 @@ class Http1Downstream(Http1Connection):
             exchange, is_last=closes_connection(version, control_headers), is_http10=version == HTTP_1_0
         )
         self._queued_requests.append(self._incoming)
-        # The parser stops after the head of an upgrade request, even if the request has a body or its upgrade was
-        # filtered out (see `_handle_bytes_after_upgrade`).
-        if parser.should_upgrade():
-            self._needs_synthetic_head = head.body_bytes != 0
-            self._is_upgrade_pending = head.upgrade != b""
+        if head.body_bytes:
+            self._splitter.expect_body(head.body_bytes)
+            # The parser stops after the head of an upgrade request, even if its upgrade was filtered out.
+            self._needs_synthetic_head = parser.should_upgrade()
 
     def on_body(self, data: bytes) -> None:
         """Pass a chunk of the request body to its exchange."""
@@ -339,6 +347,7 @@ class Http1Downstream(Http1Connection):
         self._control_headers = {}
         self._bytes_since_progress = 0
         self._discards_input = incoming.is_last
+        self._is_upgrade_pending = incoming.exchange.request.upgrade != b""
         if trailers:
             self.account.charge_later(FIELD_BYTES * len(trailers))
         incoming.exchange.end_request(trailers)
@@ -367,7 +376,7 @@ class Http1Downstream(Http1Connection):
         HTTP/1 has no other disconnect signal, and an event stream might never end otherwise.
         """
         self._has_received_eof = True
-        if not self._is_upgraded or self._current is None:
+        if not self._is_upgraded or self._current is None or self._incoming is not None:
             return False
         self._current.exchange.end_request([])
         # True keeps the connection open for sending. asyncio's TLS does not support that, and would log a warning.
@@ -486,12 +495,16 @@ class Http1Downstream(Http1Connection):
         return lines
 
     def _complete_upgrade(self, exchange: HttpExchange) -> None:
-        """Switch to relaying raw bytes, starting with those that arrived after the upgrade request."""
+        """Switch to relaying raw bytes. The rest of the request's body, if any, is still parsed first."""
         self._is_upgraded = True
-        rest = self._bytes_after_upgrade
-        self._bytes_after_upgrade = b""
         self.flush()
         self.resume_reading()  # before writing, which may pause reading again
+        self._relay_bytes_after_upgrade(exchange)
+
+    def _relay_bytes_after_upgrade(self, exchange: HttpExchange) -> None:
+        """Pass on the bytes of the new protocol that arrived together with the upgrade request, or before the 101."""
+        rest = self._bytes_after_upgrade
+        self._bytes_after_upgrade = b""
         if rest:
             exchange.on_request_body(rest)
             exchange.flush_request()
@@ -500,6 +513,7 @@ class Http1Downstream(Http1Connection):
         """Finish the response, then start the next request or close the connection."""
         self._end_body(trailers)
         if self._is_upgraded:
+            self._half_close()
             return
         pending, self._current = self._current, None
         self._idle_deadline = time.monotonic() + limits.IDLE_TIMEOUT_S
@@ -511,7 +525,7 @@ class Http1Downstream(Http1Connection):
         if not self._is_paused_for_pipeline:
             self.resume_reading()  # reading may have been paused for a buffered body
         self._start_next_request()
-        if self._is_upgrade_pending:  # the service declined the upgrade
+        if pending.exchange.request.upgrade:  # the service declined the upgrade
             # Defer to avoid deep recursion: the remaining bytes may hold many such requests.
             asyncio.get_running_loop().call_soon(self._resume_after_declined_upgrade)
 
@@ -575,7 +589,7 @@ class Http1Downstream(Http1Connection):
         """
         if self._is_unused:
             self._idle_deadline = min(self._idle_deadline, time.monotonic() + limits.LINGER_S)
-        elif self._current is None and not self._bytes_since_progress and self.transport is not None:
+        elif self._current is None and not self._has_partial_head() and self.transport is not None:
             self.close()
 
     def tick(self, now: float) -> None:
@@ -590,14 +604,17 @@ class Http1Downstream(Http1Connection):
             self._has_progressed = False
             self._idle_deadline = now + limits.LINGER_S
         elif now > self._idle_deadline:
-            has_partial_head = self._bytes_since_progress > 0 and not self._discards_input
-            if has_partial_head:
+            if self._has_partial_head() and not self._discards_input:
                 self._refuse(IngressGeneratedResponse(408, "timed out reading the request headers"))
                 self._start_next_request()  # sends the refusal, which was only queued
             elif self.transport.is_closing():
                 self.reset()  # the client is not reading the rest of its response
             else:
                 self.close()
+
+    def _has_partial_head(self) -> bool:
+        """Return whether a request has begun. The empty line that some clients send after a body begins none."""
+        return self._bytes_since_progress > 0 and (not self._is_between_requests or bool(self._request_start))
 
     def _check_stall(self, pending: _PendingRequest, now: float) -> None:
         """Time out a client that has stalled while sending the request or reading the response."""

@@ -49,6 +49,9 @@ class Http1Upstream(TaskConnection, Http1Connection):
         """True once the head of the final response, as opposed to an interim (1xx) one, has been parsed."""
         self._is_response_complete = False
         self._is_reusable = False
+        self._is_last_request = False
+        """True if the task was asked to close the connection after its response."""
+        self._is_write_buffer_full = False
         self._is_ended_by_close = False
         """True if the response has no declared length, so that its body ends when the task closes the connection."""
         self._bytes_since_progress = 0
@@ -85,16 +88,22 @@ class Http1Upstream(TaskConnection, Http1Connection):
         if head.expects_continue:
             lines.append(b"Expect: 100-continue\r\n")
         if head.upgrade:
-            lines.append(b"Connection: Upgrade\r\nUpgrade: %b\r\n" % head.upgrade)
+            # A server that uses llhttp may decline the upgrade and then parse the body as a request, which no rule of
+            # the ingress has seen. `close` makes it stop after this one.
+            self._is_last_request = head.body_bytes != 0
+            options = b"Upgrade, close" if self._is_last_request else b"Upgrade"
+            lines.append(b"Connection: %b\r\nUpgrade: %b\r\n" % (options, head.upgrade))
         elif head.accepts_trailers:
             lines.append(b"Connection: TE\r\nTE: trailers\r\n")
         lines.append(b"\r\n")
         self._write_buffer.append(b"".join(lines))
 
     def end(self, trailers: Fields) -> None:
-        """Finish the request, with optional trailers."""
-        self._is_request_sent = True
+        """Finish the request, with optional trailers. A second call ends the upgraded stream that follows it."""
         self._end_body(trailers)
+        if self._is_upgraded and self._is_request_sent:
+            self._half_close()
+        self._is_request_sent = True
 
     def reset(self) -> None:
         """Abort the connection to the task, detaching it from the current request."""
@@ -234,13 +243,15 @@ class Http1Upstream(TaskConnection, Http1Connection):
             raise InvalidUpstreamResponse("unrequested protocol upgrade")
 
         # A connection whose response head needed repair (`_is_lenient`) is never reused.
-        self._is_reusable = self._parser.should_keep_alive() and not self._is_lenient
+        self._is_reusable = self._parser.should_keep_alive() and not self._is_lenient and not self._is_last_request
         # After an interim head, keep only the bytes that follow it, which begin the next head.
         self._unparsed_head = b"" if head.is_final else HEAD_END.split(self._unparsed_head, 1)[-1]
         self._has_final_head = head.is_final
         self._is_upgraded = head.status == 101
         self._is_ended_by_close = head.body_bytes == UNKNOWN_LENGTH and b"transfer-encoding" not in control_headers
         exchange.on_response_head(head)
+        if self._is_upgraded and self._is_write_buffer_full:
+            exchange.set_request_backpressure(is_full=True)  # the upgrade has resumed reading from the client
         if self._has_final_head and exchange.request.method == b"HEAD":
             # llhttp does not know that the method was HEAD, and would wait for a body.
             self._is_response_complete = True
@@ -282,11 +293,13 @@ class Http1Upstream(TaskConnection, Http1Connection):
 
     def pause_writing(self) -> None:
         """Apply backpressure to the request body."""
+        self._is_write_buffer_full = True
         if self._exchange is not None:
             self._exchange.set_request_backpressure(is_full=True)
 
     def resume_writing(self) -> None:
         """Release backpressure on the request body."""
+        self._is_write_buffer_full = False
         if self._exchange is not None:
             self._exchange.set_request_backpressure(is_full=False)
 
