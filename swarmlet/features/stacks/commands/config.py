@@ -26,7 +26,6 @@ from swarmlet.compose import (
     ComposeInputs,
     ComposeWarning,
     ParsedStack,
-    check_stack,
 )
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.projects.commands.compose_files import (
@@ -35,7 +34,6 @@ from swarmlet.features.projects.commands.compose_files import (
     ProjectArgument,
     check_compose_files,
     find_default_compose_files,
-    read_compose_files,
 )
 from swarmlet.model.warnings import WarningKind
 
@@ -109,8 +107,7 @@ def _print_resolved_file(stack: str | None, paths: Sequence[Path], profiles: Seq
     """Print the one Compose file that the files amount to. Raises `ComposeError` if they are invalid."""
     from swarmlet.compose.rendering import is_reproduced_by_rendering, render_stack
 
-    stack, inputs = read_compose_files(paths, profiles, stack=stack)
-    parsed = check_stack(stack, inputs)
+    (_, inputs), parsed = check_compose_files(paths, profiles, stack)
     if parsed.errors:
         _note_stored_variables(inputs)
         parsed.errors[0].others = parsed.errors[1:]

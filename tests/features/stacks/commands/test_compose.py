@@ -162,3 +162,13 @@ def test_findings_are_available_as_json(tmp_path: Path) -> None:
 
 def test_a_file_that_is_not_there_is_a_usage_error(tmp_path: Path) -> None:
     assert RUN.invoke(app, ["config", "--quiet", "-f", str(tmp_path / "nothing.yaml")]).exit_code == 2
+
+
+def test_printing_and_validating_share_one_parse_and_so_name_a_file_alike(tmp_path: Path) -> None:
+    path = tmp_path / "compose.yaml"
+    path.write_text("services: {web: {image: web, ports: [x]}}\n")
+
+    validated = RUN.invoke(app, ["config", "--quiet", "-f", str(path), "shop"])
+    printed = RUN.invoke(app, ["config", "-f", str(path), "shop"])
+
+    assert f"{path}:1:" in validated.output and str(printed.exception).startswith(f"{path}:1:")
