@@ -68,7 +68,7 @@ def output(task: TaskArgument) -> None:
     """Print the recent output of a task's container without redaction, such as a first password. Needs 'exec'."""
     client = connect()
     for line in client.stream(STREAM_OUTPUT, require_single_task(client, task).id):
-        print_output_line(line.model_copy(update={"exact_base64": ""}))  # as text, so that the last line is ended too
+        print_output_line(line, as_text=True)
 
 
 @app.command()

@@ -82,8 +82,11 @@ class LogPrinter:
         return f"\x1b[{colour}m{name}{RESET_STYLE}  "
 
 
-def print_output_line(line: LogLineView) -> None:
-    """Print a line of a one-off command to the stream to which the command has written it."""
+def print_output_line(line: LogLineView, *, as_text: bool = False) -> None:
+    """Print a line of a container's output to the stream to which the container has written it.
+
+    A file or a pipe gets the exact bytes, unless `as_text` asks for a line of valid text with a line break.
+    """
     if is_machine_readable():
         print_record(line)
     elif line.stream == GAP:
@@ -94,7 +97,8 @@ def print_output_line(line: LogLineView) -> None:
             clean = _choose_cleaner(file, _wants_colour(file))
             print(clean(line.text), file=unwrap(file), flush=True)
         else:
-            _write_bytes(file, b64decode(line.exact_base64) or f"{line.text}\n".encode())
+            exact_bytes = b"" if as_text else b64decode(line.exact_base64)
+            _write_bytes(file, exact_bytes or f"{line.text}\n".encode())
 
 
 def _write_bytes(file: TextIO, data: bytes) -> None:
