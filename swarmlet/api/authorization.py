@@ -19,7 +19,6 @@ from swarmlet.cluster.transport import RemoteError
 from swarmlet.model.access import Permission, Principal, WithheldStack
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.ids import ServiceId, TaskId, stack_of
-from swarmlet.model.service.job import RunId
 from swarmlet.model.state import ClusterState
 
 PRINCIPAL = web.RequestKey("principal", Principal)
@@ -146,9 +145,8 @@ def _find_owner(path: Mapping[str, str], state: ClusterState) -> str | None:
         return operation.value.stack if operation else None
     if service := path.get("service") or path.get("job"):
         return stack_of(ServiceId(service))
-    # The path names either a task or a job run, and both belong to a service. A one-off run is named by its task.
-    id_ = path.get("task") or path.get("run", "")
-    stored = state.tasks.get(TaskId(id_)) or state.job_runs.get(RunId(id_))
+    # The path names either a task or a job run, and both belong to a service.
+    stored = state.tasks.get(TaskId(path["task"])) if "task" in path else state.find_run(path.get("run", ""))
     return stack_of(stored.value.service) if stored else None
 
 

@@ -450,6 +450,14 @@ class ClusterState:
         """Return a service's one-off command runs, sorted by ID."""
         return [run for _, run in sorted(self.tables[ONE_OFF_RUNS].by["service"].get(service, {}).items())]
 
+    def find_run(self, id_: str) -> Versioned[JobRun] | Versioned[OneOffRun] | None:
+        """Return the run that a user names by an id.
+
+        A one-off command is named by its task, since only the client that has started it knows its run.
+        """
+        task = self.tasks.get(TaskId(id_))
+        return self.one_off_runs.get(RunId(task.value.run)) if task else self.job_runs.get(RunId(id_))
+
     def all_tasks_of(self, service: ServiceId) -> list[Versioned[objects.Task]]:
         """Return a service's tasks, including those of one-off commands."""
         return list(self.tables[objects.TASKS].by["service"].get(service, {}).values())

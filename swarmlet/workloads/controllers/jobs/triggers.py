@@ -13,7 +13,7 @@ leader then stops its tasks. A deploy reruns a job that failed at the previous d
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 
-from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
+from swarmlet.model.ids import NodeId, RevisionHash, ServiceId
 from swarmlet.model.objects import Service
 from swarmlet.model.service.job import Job, JobRun, RunId, RunState, RunTrigger
 from swarmlet.model.service.schedule import parse_schedule
@@ -230,13 +230,8 @@ def start_requested_run(
 
 
 def cancel_job_run(state: ClusterState, run: RunId, now: float) -> Transaction:
-    """Return the transaction that cancels an active run. Raises `AdmissionError` if it is unknown or has ended.
-
-    A one-off command is named by its task, since only the client that has started it knows its run.
-    """
-    task = state.tasks.get(TaskId(run))
-    one_off = state.one_off_runs.get(RunId(task.value.run)) if task else None
-    stored = one_off or require_job_run(state, run)
+    """Return the transaction that cancels an active run. Raises `AdmissionError` if it is unknown or has ended."""
+    stored = state.find_run(run) or require_job_run(state, run)
     if not stored.value.state.is_active:
         verb = "was" if stored.value.state is RunState.CANCELLED else "has"
         message = f"run {run} has finished: it {verb} {stored.value.state}"
