@@ -113,10 +113,11 @@ def test_a_command_that_outlasts_its_timeout_fails(shop: Cluster) -> None:
     assert done.returncode == 1 and "deadline" in done.stderr
 
 
-def test_a_program_that_does_not_exist_fails(shop: Cluster) -> None:
-    done = shop.agents[0].cli("run", WEB, "no-such-program", check=False)
+@pytest.mark.parametrize(("program", "status"), [("no-such-program", 127), ("/etc/passwd", 126)])
+def test_a_program_that_cannot_run_gives_the_status_of_a_shell(shop: Cluster, program: str, status: int) -> None:
+    done = shop.agents[0].cli("run", WEB, program, check=False)
 
-    assert done.returncode != 0 and "no-such-program" in done.stderr
+    assert done.returncode == status and program in done.stderr
 
 
 def test_run_needs_both_permissions_is_audited_and_stores_its_command_encrypted(shop: Cluster) -> None:

@@ -205,6 +205,13 @@ def test_streams_at_a_terminal_are_those_of_compose(
         assert terminal.process.wait(PATIENCE_S) == 0
 
 
+@pytest.mark.parametrize(("program", "status"), [("no-such-program", 127), ("/dev/null", 126)])
+def test_run_of_a_program_that_cannot_start_exits_like_compose(lab: SessionLab, program: str, status: int) -> None:
+    done = lab.cli("run", "shop.console", program)  # it has no init, which would report the failure itself
+
+    assert (done.returncode, done.stdout) == (status, b"") and program.encode() in done.stderr, done.stderr
+
+
 def test_streams_of_run_may_exceed_the_log_of_a_replica(lab: SessionLab) -> None:
     done = lab.cli("run", APP, "busybox", "head", "-c", str(25 << 20), "/dev/zero")
 

@@ -346,6 +346,15 @@ class ContainerFailed(ContainerRuntimeError):
     """The engine refused to create, start, stop or inspect a container."""
 
 
+class ProgramUnrunnable(ContainerFailed):
+    """A container was not started because its program is missing or cannot be executed."""
+
+    def __init__(self, message: str, exit_code: int) -> None:
+        super().__init__(message)
+        self.exit_code = exit_code
+        """The status that a shell would give: 127 for a missing program, and otherwise 126."""
+
+
 class EngineDamaged(ContainerRuntimeError):
     """The node's engine is at fault, and not the task. The runtime has removed what it may, so a retry can succeed."""
 

@@ -99,6 +99,8 @@ class OperationFailed(Struct, frozen=True):
     other error, its outcome is unknown until the next listing.
     """
     message: str
+    exit_code: int | None = None
+    """The status that a shell would give, if the container's program could not be executed."""
 
 
 class ProbeFinished(Struct, frozen=True):

@@ -39,6 +39,7 @@ from swarmlet.node.runtime.interface import (
     EngineDamaged,
     ImageUnavailable,
     NoSuchContainer,
+    ProgramUnrunnable,
     Runtime,
     StagedPath,
     log_and_suppress_errors,
@@ -422,7 +423,8 @@ class TaskRunner:
             if isinstance(error, EngineDamaged):
                 self._context.images.invalidate(self._local_image_name)
                 self._context.damage.fault_count += 1
-            return events.OperationFailed(type(error), str(error))
+            exit_code = error.exit_code if isinstance(error, ProgramUnrunnable) else None
+            return events.OperationFailed(type(error), str(error), exit_code)
         except TimeoutError:
             name = _call_name(operation)
             log.warning("runtime_call_timed_out", call=name, task=self._machine.task_id, timeout_s=timeout_s)

@@ -393,6 +393,9 @@ class LocalTaskState:
             self.retries.record_resource_shortage(now)
         elif issubclass(event.kind, ContainerFailed) and is_create_or_start:
             assert isinstance(operation, events.CreateContainer | events.StartContainer)
+            # A one-off command's client exits with this code. For other tasks, the refusal says more than a code.
+            if self.task is not None and self.task.is_one_off:
+                self.exit_code = event.exit_code
             self._on_start_refused(operation, event.message, now)
         elif issubclass(event.kind, NoSuchContainer) and isinstance(operation, events.StartContainer):
             self.retries.reason = ""

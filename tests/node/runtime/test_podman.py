@@ -23,6 +23,7 @@ from swarmlet.node.runtime.interface import (
     ContainerState,
     EventKind,
     ExecTimedOut,
+    ProgramUnrunnable,
     RuntimeUnavailable,
 )
 from swarmlet.node.runtime.podman.container_spec import container_payload
@@ -149,9 +150,10 @@ async def test_limits_labels_and_the_log_limit_are_given_to_the_engine(
 async def test_missing_command_fails_the_start_with_the_engine_message(podman: RuntimeHarness) -> None:
     container_id = await podman.runtime.create(a_spec(podman, command=("/no/such/program",)))
 
-    with pytest.raises(ContainerFailed, match="/no/such/program"):
+    with pytest.raises(ContainerFailed, match="/no/such/program") as refused:
         await podman.runtime.start(container_id)
 
+    assert isinstance(refused.value, ProgramUnrunnable) and refused.value.exit_code == 127
     assert (await inspect_container(podman.runtime, container_id)).state is ContainerState.CREATED
 
 

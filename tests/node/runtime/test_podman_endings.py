@@ -11,7 +11,7 @@ from swarmlet.node.runtime.cgroups import CgroupReader
 from swarmlet.node.runtime.interface import ContainerId, ContainerState
 from swarmlet.node.runtime.podman import observer
 from swarmlet.node.runtime.podman.engine import PodmanEngine
-from swarmlet.node.runtime.podman.exit_reasons import ExitReasonTracker
+from swarmlet.node.runtime.podman.exit_reasons import ExitReasonTracker, parse_exec_failure
 from swarmlet.node.runtime.podman.state_cache import ContainerObservation
 from tests.node.runtime.runtime_builders import RuntimeHarness, a_spec, all_lines, create_and_start, eventually
 
@@ -55,3 +55,24 @@ async def test_after_a_reboot_only_a_program_that_exited_by_itself_has_an_exit_c
     await after_reboot.close()
 
     assert exit_codes == {finished: 0, interrupted: None}
+
+
+@pytest.mark.parametrize(
+    ("message", "exit_code"),
+    [
+        ('runc create failed: exec: "serve": executable file not found in $PATH', 127),
+        ('runc create failed: exec: "/etc": is a directory', 126),
+        ("crun: executable file `serve` not found in $PATH: No such file or directory: OCI runtime attempted", 127),
+        ("crun: open executable: Permission denied: OCI permission denied", 126),
+        ("crun: open executable: Operation not permitted: OCI permission denied", 126),
+        ("exec container process `/serve`: Exec format error", 126),
+        ("exec container process (missing dynamic library?) `/serve`: No such file or directory", 127),
+        ("crun: mount `/srv` to `/srv`: Permission denied", None),
+    ],
+)
+def test_program_that_runc_or_crun_cannot_execute_gets_the_status_of_a_shell(
+    message: str, exit_code: int | None
+) -> None:
+    failure = parse_exec_failure(message)
+
+    assert (failure[0] if failure else None) == exit_code

@@ -23,6 +23,7 @@ from swarmlet.features.stacks.schema.one_off import OneOffRequest, OneOffView
 from swarmlet.node.exec.requests import AttachRequest
 
 END_REPORT_TIMEOUT_S = 15.0
+UNRUNNABLE_EXIT_CODES = (126, 127)
 
 
 def run_one_off(client: ApiClient, service: str, request: OneOffRequest, *, is_attached: bool = True) -> OneOffView:
@@ -59,14 +60,19 @@ def _follow_output(client: ApiClient, service: str, name: str, request: OneOffRe
         return _wait_for_end(client, service, name)
 
     output = FollowedOutput(client, started.task)
+    has_output = False
     with ThreadPoolExecutor(1) as threads, session or nullcontext():
         sending = threads.submit(send_input, session) if session else None
         for line in output.read_lines():
+            has_output = True
             print_output_line(line)
         if sending is not None:
             # Raise any error from sending: a command that got only a part of its input may still exit with 0.
             sending.result()
     ended = _wait_for_end(client, service, name)
+    # A shell prints why it cannot run a program. If the engine could not, only the task's status tells.
+    if ended.exit_code in UNRUNNABLE_EXIT_CODES and not has_output and ended.task is not None:
+        print_notice(f"the command in {service} has failed: {ended.task.message}")
     # A dump with a hole in it must not look like a success.
     if ended.exit_code == 0 and output.has_gaps and not sys.stdout.isatty():
         _clean_up(client, service, name)

@@ -45,6 +45,6 @@ class OneOffView(ApiModel):
     """What it waits for, or why it did not succeed."""
     ended_at: float | None = None
     exit_code: int | None = None
-    """Null until the command has exited by itself."""
+    """Null until the command has exited by itself. A missing program gives 127, and one that cannot run 126."""
     task: TaskView | None = None
     """Null until it has a node. The command's output is this task's log."""

@@ -46,6 +46,9 @@ CANT_BE_EXECUTED = 126
 NOT_FOUND = 127
 
 _EXEC_FAILED = re.compile(r"exec:? [\"'`]?(?P<program>[^\"'`:]+)[\"'`]?: (?P<why>.+)", re.IGNORECASE)
+_CRUN_EXEC_FAILED = re.compile(
+    r"(?:(?:executable file|exec container process)[^`:]{0,40}`(?P<program>[^`]+)`|(?=open executable))(?P<why>.+)"
+)
 _EXEC_FAILURE_REASONS = (
     (
         "exec format error",
@@ -54,6 +57,8 @@ _EXEC_FAILURE_REASONS = (
     ),
     ("argument list too long", CANT_BE_EXECUTED, "has more arguments and environment variables than the kernel allows"),
     ("permission denied", CANT_BE_EXECUTED, "is not executable"),
+    ("open executable: operation not permitted", CANT_BE_EXECUTED, "is not a regular file"),
+    ("is a directory", CANT_BE_EXECUTED, "is not executable"),
     ("no such file or directory", NOT_FOUND, "does not exist in its image, or names an interpreter that does not"),
     ("not found", NOT_FOUND, "does not exist in its image"),
 )
@@ -62,12 +67,14 @@ _EXEC_FAILURE_REASONS = (
 
 def parse_exec_failure(message: str) -> tuple[int, str] | None:
     """Translate an OCI runtime's exec error into a shell exit code and a readable reason, or None."""
-    failure = _EXEC_FAILED.search(message[:EXEC_FAILURE_CHARS_MAX])
+    text = message[:EXEC_FAILURE_CHARS_MAX]
+    failure = _EXEC_FAILED.search(text) or _CRUN_EXEC_FAILED.search(text)
     if failure is None:
         return None
+    program = program_name(failure["program"].strip()) if failure["program"] else "its program"
     for error_text, exit_code, explanation in _EXEC_FAILURE_REASONS:
         if error_text in failure["why"].lower():
-            return exit_code, f"{program_name(failure['program'].strip())} {explanation} ({error_text})"
+            return exit_code, f"{program} {explanation} ({error_text})"
     return None
 
 

@@ -49,6 +49,7 @@ from swarmlet.node.runtime.interface import (
     OnAddress,
     Pause,
     PeerLog,
+    ProgramUnrunnable,
     RunDiagnostics,
     RuntimeUnavailable,
     devices_from_labels,
@@ -390,8 +391,8 @@ class PodmanRuntime:
             with suppress(ContainerFailed):  # the refusal says more than a failure to examine it
                 await self._container_repairer.check_after_refusal(container_id)
             if failure := parse_exec_failure(str(refused)):
-                _exit_code, reason = failure
-                raise ContainerFailed(reason) from None
+                exit_code, reason = failure
+                raise ProgramUnrunnable(reason, exit_code) from None
             raise
 
     async def _start(

@@ -46,6 +46,7 @@ from swarmlet.node.runtime.interface import (
     OnAddress,
     Pause,
     PeerLog,
+    ProgramUnrunnable,
     RunDiagnostics,
     TrafficUnknown,
     raise_if_resources_exhausted,
@@ -64,7 +65,7 @@ from swarmlet.node.runtime.process.command import (
 )
 from swarmlet.node.runtime.process.exec import run_in_task_environment
 from swarmlet.node.runtime.process.state_dir import ContainerStateDir, ProcessRun, format_ports, list_container_dirs
-from swarmlet.node.runtime.process.supervisor import KEEP_CURRENT_ID, NO_LEASE
+from swarmlet.node.runtime.process.supervisor import EXEC_FAILED, KEEP_CURRENT_ID, NO_LEASE
 from swarmlet.node.runtime.processes import (
     ProcessExitWatcher,
     count_active_threads,
@@ -186,6 +187,9 @@ class ProcessRuntime:
             container.starting = asyncio.create_task(self._start(container, *self._supervisor_command(container)))
         if (startup_result := await asyncio.shield(container.starting)) != "ok":
             raise_if_resources_exhausted(startup_result)
+            if startup_result.startswith(EXEC_FAILED):
+                _, exit_code, message = startup_result.split(" ", 2)
+                raise ProgramUnrunnable(message, int(exit_code))
             raise ContainerFailed(startup_result)
 
     async def _start(self, container: _TrackedContainer, argv: tuple[str, ...], environment: dict[str, str]) -> str:

@@ -22,6 +22,8 @@ import time
 READ_BYTES = 65_536
 LINE_BYTES_MAX = 65_536
 FAILED_TO_START = 127
+EXEC_FAILED = "exec-failed"
+"""Begins the report of a program that could not be executed. A shell's exit code and the message follow."""
 KEEP_CURRENT_ID = "-"
 NO_LEASE = "-"
 LEASE_POLL_MS = 250
@@ -125,7 +127,12 @@ def exec_task(
         # The supervisor enforces the lease, so a task with a lease must not outlive it.
         if lease_file != NO_LEASE:
             die_with_parent()
-        exec_first_available(programs, command)
+        try:
+            exec_first_available(programs, command)
+        except OSError as error:
+            exit_code = 127 if isinstance(error, FileNotFoundError) else 126
+            os.write(error_pipe, f"{EXEC_FAILED} {exit_code} ".encode())
+            raise
     except OSError as error:
         subject = error.filename if isinstance(error.filename, str) else command[0]
         os.write(error_pipe, f"{subject}: {error.strerror}".encode())
