@@ -50,6 +50,7 @@ from swarmlet.node.runtime.interface import (
     OnAddress,
     Pause,
     PeerLog,
+    ProgramUnrunnable,
     RunDiagnostics,
     RuntimeUnavailable,
     devices_from_labels,
@@ -342,7 +343,7 @@ class PodmanRuntime:
                 return await self._create_once(payload, spec, network)
             except EngineRefused as refused:
                 missing_mount = host_paths.find_missing_mount(spec.template.mounts, str(refused))
-                if missing_mount is not None and substitutes.has_substitute(missing_mount):
+                if missing_mount is not None and missing_mount.has_substitute:
                     payload = await self._substitute_source(payload, missing_mount)
                 elif missing_mount is not None and missing_mount.may_create_source_directory:
                     await asyncio.to_thread(host_paths.create_mount_source, missing_mount)
@@ -391,8 +392,8 @@ class PodmanRuntime:
             with suppress(ContainerFailed):  # the refusal says more than a failure to examine it
                 await self._container_repairer.check_after_refusal(container_id)
             if failure := parse_exec_failure(str(refused)):
-                _exit_code, reason = failure
-                raise ContainerFailed(reason) from None
+                exit_code, reason = failure
+                raise ProgramUnrunnable(reason, exit_code) from None
             raise
 
     async def _start(
