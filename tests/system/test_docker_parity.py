@@ -64,7 +64,6 @@ def assert_only_explained_differences(project: Comparison) -> None:
     assert not problems, "\n".join(problems)
 
 
-@pytest.mark.cluster
 def test_everyday(project: Comparison) -> None:
     project.deploy()
     project.edit()

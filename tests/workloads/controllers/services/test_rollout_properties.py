@@ -457,7 +457,7 @@ def end_of(cluster: FakeCluster) -> object:
     )
 
 
-@pytest.mark.cluster
+@pytest.mark.full
 @settings(max_examples=scaled(30), suppress_health_check=list(HealthCheck))
 @given(steps=lives)
 def test_leader_change_after_every_transaction_gives_the_same_result(steps: list[Step]) -> None:
