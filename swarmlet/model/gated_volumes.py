@@ -5,7 +5,7 @@ from collections import defaultdict
 from swarmlet.model.ids import NodeId, StackName, stack_of
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
-from swarmlet.model.volumes import Volume, VolumeRef
+from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeRef
 
 GATE_LEVEL = 5
 
@@ -13,7 +13,8 @@ GATE_LEVEL = 5
 def is_gated(state: ClusterState, volume: Volume) -> bool:
     """Return whether the ingress holds responses for a volume."""
     options = volume.options
-    return options.replicas > 1 and options.confirms_writes and state.active_feature_level >= GATE_LEVEL
+    is_replicated = options.replicas > 1 and volume.volume_class in MANAGED_CLASSES
+    return is_replicated and options.confirms_writes and state.active_feature_level >= GATE_LEVEL
 
 
 def list_promotable_nodes(state: ClusterState, volume: Volume) -> list[NodeId]:
