@@ -37,4 +37,7 @@ def map_gated_volumes(state: ClusterState) -> dict[StackName, tuple[VolumeRef, .
         for claim in claims:
             if claim.name in gated and not claim.mount.read_only:
                 names_by_stack[stack_of(replica.service)].add(claim.name)
-    return {stack: tuple(gated[name].ref for name in sorted(names)) for stack, names in names_by_stack.items()}
+    refs_by_stack = {}
+    for stack, names in names_by_stack.items():
+        refs_by_stack[stack] = tuple(gated[name].ref for name in sorted(names))
+    return refs_by_stack

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from math import inf
-from typing import TYPE_CHECKING
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 from swarmlet._util.task_scope import TaskScope
@@ -24,9 +24,6 @@ from swarmlet.dataplane.protocol.confirmations import GatedVolume
 from swarmlet.dataplane.protocol.messages import read_messages, write_message
 from swarmlet.model.ids import NodeId
 
-if TYPE_CHECKING:
-    from swarmlet.dataplane.ingress.exchange import Downstream
-
 GATHER_S = 0.02
 """How long a head waits for the end of its response, so that the two need only one round."""
 HELD_BYTES_MAX = 64 << 10
@@ -36,6 +33,19 @@ RECONNECT_S = 0.2
 NOT_CONFIRMED = "the request may have been carried out, but is not safe yet, because {cause}: check before you retry"
 
 Volumes = tuple[GatedVolume, ...]
+
+
+class ResponseWriter(Protocol):
+    """The part of a client's connection or stream that takes a response."""
+
+    def respond(self, head: ResponseHead) -> None:
+        """Send the status and the headers."""
+
+    def write(self, data: bytes) -> None:
+        """Write body data, which may be buffered."""
+
+    def flush(self) -> None:
+        """Send buffered data."""
 
 
 class _Query:
@@ -103,7 +113,7 @@ class OutputGate:
 class HeldResponse:
     """A task's response on its way through the gate. `set_full` pauses or resumes the reading of the response."""
 
-    def __init__(self, head: ResponseHead, client: "Downstream", set_full: Callable[[bool], None]) -> None:
+    def __init__(self, head: ResponseHead, client: ResponseWriter, set_full: Callable[[bool], None]) -> None:
         self._head = head
         self._client = client
         self._set_full = set_full

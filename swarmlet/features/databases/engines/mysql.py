@@ -7,7 +7,6 @@ could cancel out in their sum. A second CRC32, of the first one's decimal digits
 """
 
 import re
-import time
 import zlib
 from collections.abc import Sequence
 from functools import partial
@@ -268,15 +267,16 @@ class MysqlDialect:
 
     async def check_indexes(self, client: Client, catalog: Catalog, timeout_s: float) -> list[IndexRow]:
         """Check the indexes of as many tables as the time allows. The server gives one verdict for each table."""
-        ends_at = time.monotonic() + timeout_s
+        # No timeout ends a check, so the time is turned into a size.
+        budget_bytes = timeout_s * CHECKED_BYTES_PER_S
         await client.request("ROLLBACK; SET lock_wait_timeout = 2;")
         indexed_names = {row.table for row in catalog.constraints if row.kind in ("p", "u", "i")}
         tables = [table for table in catalog.tables if table.name in indexed_names]
         rows = []
         for table in sorted(tables, key=lambda table: table.size_bytes):
             messages = []
-            # No timeout ends a check, so one begins only if it is likely to end in time.
-            if time.monotonic() + table.size_bytes / CHECKED_BYTES_PER_S < ends_at:
+            budget_bytes -= table.size_bytes
+            if budget_bytes > 0:
                 messages = await client.query(f"CHECK TABLE {table.source};", CheckMessage)
             rows.append(IndexRow(f"{table.name}.*", _judge_check(messages)))
         await client.request("SET lock_wait_timeout = DEFAULT;")
