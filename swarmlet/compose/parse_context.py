@@ -430,6 +430,8 @@ class ParseContext:
     env_text_budget: ParseBudget = field(default_factory=lambda: ParseBudget(ENV_TEXT_LENGTH_MAX, _LONG_ENV_FILES))
     used_contents: frozenset[tuple[str, str]] = frozenset()
     """The section and name of each config and secret that a deployed service uses. No others are read."""
+    survives_server: bool = False
+    """Whether the stack has `x-swarmlet.survive: server`."""
     is_inactive: bool = False
     """True while parsing a service whose profiles are not active. Its files may be missing."""
     secret_sources: dict[str, SecretSource] = field(default_factory=dict)

@@ -37,6 +37,7 @@ from swarmlet.compose.service.network import check_port_conflicts
 from swarmlet.compose.service.relative_paths import RelativePaths
 from swarmlet.compose.service.service import ParsedService, ServiceFields
 from swarmlet.compose.spelling import warn_about_converted_scalars
+from swarmlet.compose.survival import replicate_volumes
 from swarmlet.compose.top_level import TopLevelFields
 from swarmlet.compose.tree.interpolation import chain_variables
 from swarmlet.compose.validation import (
@@ -244,6 +245,9 @@ def _parse_stack_services(
     """Parse and cross-check the merged tree. Returns (all parsed services, specs to deploy, images to build)."""
     warn_about_converted_scalars(root, context)
     context = replace(context, used_contents=_find_used_contents(root, context.inputs.profiles))
+    # The checks of the volumes' own settings depend on this key, wherever it stands in the file.
+    survive = get_mapping_value(get_mapping_value(root, "x-swarmlet"), "survive")
+    context = replace(context, survives_server=survive is not None and scalar_text(survive) == "server")
     top_level = TopLevelFields(root, context)
     if top_level.name and top_level.name != context.stack:
         mismatch = f"deployed as {quote_for_message(context.stack)}, not as {quote_for_message(top_level.name)}"
@@ -300,6 +304,8 @@ def _parse_stack_services(
         if not service.fields.extension.has_key("auto_update"):
             spec = spec.model_copy(update={"auto_update": top_level.extension.auto_update})
         specs[name] = spec
+    if top_level.extension.survive == "server":
+        specs = replicate_volumes(specs, active, top_level.node_for_key("volumes"), service_context)
 
     check_host_names(active, context)
     check_pods(active, specs.values(), context)

@@ -144,7 +144,7 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
 
     model = VolumeOptions
     replicas = key(integer(1, VOLUME_COPIES_MAX), _DEFAULT_VOLUME_OPTIONS.replicas)
-    """Nodes that hold a copy: 1 (the default) to 3. Replication is asynchronous."""
+    """Nodes that hold a copy: 1 to 3. Default: 1, or 2 with the stack's `survive`. Replication is asynchronous."""
     sync_interval_s = key(
         duration_at_least(duration, 1.0), _DEFAULT_VOLUME_OPTIONS.sync_interval_s, name="sync_interval"
     )
@@ -182,11 +182,12 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
     def check(self) -> None:
         """Warn about settings that have no effect or prevent automatic failover."""
         # `self.warn` does nothing if the key that it names is absent.
-        is_on_btrfs = self.btrfs or self.replicas > 1 or self.size_bytes
+        is_replicated = self.replicas > 1 if self.has_key("replicas") else self.parse_context.survives_server
+        is_on_btrfs = self.btrfs or is_replicated or self.size_bytes
         if not is_on_btrfs:
             for name in ("snapshot_interval", "keep_snapshots"):
                 self.warn(WarningKind.BTRFS_SETTING, name, "has no effect on a plain directory, write 'btrfs: true'")
-        if self.replicas == 1:
+        if not is_replicated:
             for name in ("sync_interval", "max_lag"):
                 self.warn(
                     WarningKind.REPLICATION_SETTING,
@@ -536,6 +537,10 @@ class StackExtensionFields(ComposeMapping):
 
     auto_update = key(read_auto_update, None)
     """The default for each service's `x-swarmlet.auto_update`. Default: `off`."""
+    survive = key(one_of("server", "off"), "off")
+    """`server` gives each volume of the stack two copies, unless it sets `replicas`, so that the stack survives the
+    [loss of a server](../guides/server-loss.md). Default: `off`.
+    """
 
 
 class TopLevelFields(ComposeMapping):

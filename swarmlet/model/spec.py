@@ -586,6 +586,8 @@ class ServiceSpec(FrozenModel):
     """Required if several replicas would write to a volume."""
     volume_options: dict[PublicName, VolumeOptions] = Field(default_factory=dict)
     """Settings of the mounted volumes, by `Mount.source`. Changing them replaces no task."""
+    replicates_anonymous_volumes: bool = False
+    """Its anonymous volumes and those of its image get a replica, as the stack's `x-swarmlet.survive` asks."""
     priority: int = Field(default=0, ge=-PRIORITY_MAX, le=PRIORITY_MAX)
     """A task that fits on no node may preempt tasks of services with a lower priority."""
     autoscale: Autoscale | None = None

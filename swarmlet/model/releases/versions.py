@@ -150,6 +150,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "ImageManifest.pulled_digests": VersionedFeature(4, "updates of adopted images", instead=DowngradeAction.DEFAULT),
     "HostPorts.bound_addresses": VersionedFeature(4, "shared port numbers", instead=DowngradeAction.DEFAULT),
     "ScannerState.version_note": VersionedFeature(4, "notes on grype", instead=DowngradeAction.DEFAULT),
+    "ServiceSpec.replicates_anonymous_volumes": VersionedFeature(5, "'survive: server'"),
     "RepositoryWatch.channels": VersionedFeature(4, "pre-releases", instead=DowngradeAction.DEFAULT),
 }
 """Keyed by 'Model.field' or 'Enum.value'.

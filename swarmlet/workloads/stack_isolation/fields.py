@@ -106,6 +106,7 @@ FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
         **_rewrite("priority", "A copy never preempts production tasks."),
         **_rewrite("ingress", "If a route is left out, `route_restrictions` denies requests for its path."),
         **_drop("mode autoscale idle_s balancing max_unavailable replace_after_s", _ONE_REPLICA),
+        **_drop("replicates_anonymous_volumes", _NO_BACKUPS),
         **_drop("restarts_with", _ROLLOUT_PACE),
         **_drop("allow_to_nodes", _HOST_ACCESS),
         **_drop("middlewares", _CLUSTER_WIDE),

@@ -268,6 +268,7 @@ def _note_lost_volume_options(member: PodMember, mount: Mount, volume: str) -> N
     options = member.spec.volume_options.get(volume, VolumeOptions())
     message = f"{volume} is replicated only if its storage class does that"
     is_replicated = options.replicas > 1 or mount.needs_lease  # a lease lets another node take the volume over
+    is_replicated |= not mount.source and member.spec.replicates_anonymous_volumes
     notes.add_if(is_replicated, "volumes.x-swarmlet.replicas", message, LOSES_PROTECTION)
     notes.add_if(options.btrfs, "volumes.x-swarmlet.btrfs", f"{volume} no longer has points in time", LOSES_PROTECTION)
     notes.add_if(

@@ -23,7 +23,7 @@ from swarmlet.workloads.controllers.volumes.data_nodes import (
     rank_targets,
     zone_of,
 )
-from swarmlet.workloads.controllers.volumes.provisioning import find_failures
+from swarmlet.workloads.controllers.volumes.provisioning import find_failures, list_pending_conversions
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 
 MOVES_MAX = 2
@@ -147,6 +147,11 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
     is_leaving = _is_draining(inputs, source) and not immovable_reason(state, group)
     if not is_leaving:
         # A drain moves the whole group, but a conversion concerns only the volumes that need it.
+        services = [state.services[id_].value for id_ in group.services]
+        declared_names = list_pending_conversions(state, services)
+        # The volumes get their new settings one by one. Wait for all, since each conversion restarts the services.
+        if any(volume.name in declared_names and not _needs_conversion(volume) for volume in volumes):
+            return False
         volumes = list(filter(_needs_conversion, volumes))
     if not volumes:
         return False

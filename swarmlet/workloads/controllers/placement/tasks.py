@@ -44,6 +44,7 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.pods import PodKey, pod_key_of
 from swarmlet.workloads.controllers.view.task import TaskRecord
 from swarmlet.workloads.controllers.volumes import waits
+from swarmlet.workloads.controllers.volumes.provisioning import lease_anonymous_volumes
 from swarmlet.workloads.scheduler import PlacementRequest, SuccessfulPlacement, Unplaceable
 from swarmlet.workloads.scheduler.filters import data_locality, placement_group
 from swarmlet.workloads.scheduler.rules import rule_display_name
@@ -522,8 +523,10 @@ class TaskPlacer:
         # New volumes are created in the same transaction as the task, on its node.
         volumes: dict[str, VolumeRef] = {}
         volume_step = Transaction((), ())
+        template = service.spec.template
         if volume_needs:
             volumes, volume_step = self._volumes.assign(volume_needs, placement.node)
+            template = lease_anonymous_volumes(plan.service, template, volume_needs.claims)
 
         # The id is deterministic, so that the store rejects a duplicate of this task from another leader.
         store_revision = plan.service_guard.revision
@@ -535,7 +538,7 @@ class TaskPlacer:
             slot=replica_index,
             node=placement.node,
             revision=service.revision,
-            template=service.spec.template,
+            template=template,
             image_digest=_image_digest(self.view, service, node),
             created_at=created_at,
             generation=generation,
@@ -579,7 +582,8 @@ def _fits_container(task: Task, stopped: TaskRecord) -> bool:
     """Return whether a placed task can be the resumption of its replica's stopped task."""
     old_task = stopped.task
     has_same_resources = (task.node, task.volumes, task.devices) == (old_task.node, old_task.volumes, old_task.devices)
-    return has_same_resources and kept_containers.is_stop_confirmed(stopped)
+    has_same_lease = task.template.needs_lease == old_task.template.needs_lease
+    return has_same_resources and has_same_lease and kept_containers.is_stop_confirmed(stopped)
 
 
 def _image_digest(view: ClusterView, service: Service, node: NodeRecord) -> str:

@@ -16,11 +16,13 @@ from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from swarmlet.model.exclusive import LEASE_S
 from swarmlet.model.ids import NO_NODE, NodeId, TaskId
 from swarmlet.model.objects import NodeStatus, Service, StopCode
 from swarmlet.model.revisions import NO_REVISION, RolloutState
-from swarmlet.model.spec import ServiceMode
+from swarmlet.model.spec import ServiceMode, TaskTemplate
 from swarmlet.model.transaction import Versioned
+from swarmlet.model.volumes import OperationKind
 from swarmlet.workloads.controllers.convergence import describe_task_failure
 from swarmlet.workloads.controllers.dependencies import (
     DependencyWait,
@@ -44,6 +46,7 @@ from swarmlet.workloads.controllers.view.task import (
     slot_key,
 )
 from swarmlet.workloads.controllers.volumes import waits
+from swarmlet.workloads.controllers.volumes.provisioning import find_failures, list_pending_conversions
 from swarmlet.workloads.controllers.volumes.writers import volume_stop_reason
 
 
@@ -101,7 +104,8 @@ def _plan_rollout_and_evictions(view: ClusterView, plan: ServicePlan) -> None:
 
     # `context` has the limits that now apply to the rollout. While a dependency is unmet, no replica is updated.
     context = progress.advance(plan.slots.values())
-    if dependency_wait is not None and not plan.service.stops_on_hold:
+    is_waiting = dependency_wait is not None and not plan.service.stops_on_hold
+    if is_waiting or _awaits_conversion(view, plan):
         context = replace(context, is_halted=True)
 
     # Decide the stops first, because which slots need a new task depends on the tasks that remain.
@@ -132,6 +136,11 @@ def _plan_vacancies(
         # No task of any revision starts before the service's first start, or while its data must not change.
         if dependency_wait.is_first_start or plan.service.stops_on_hold:
             plan.vacancies = []
+        elif _adds_only_lease(context.last_healthy_service, plan.service):
+            # The current revision runs the same code, so it need not wait. A task that was stopped for the conversion
+            # of its volume would otherwise restart a second time, only to get its lease.
+            refills = [vacancy for vacancy in plan.vacancies if not vacancy.overlaps_old_task]
+            plan.vacancies = [replace(vacancy, service=plan.service) for vacancy in refills]
         else:
             # Only the current revision waits for the dependencies, so lost tasks of earlier ones are still replaced.
             plan.vacancies = [vacancy for vacancy in plan.vacancies if _starts_earlier_revision(vacancy, plan)]
@@ -140,6 +149,30 @@ def _plan_vacancies(
     elif exclusive_wait and len(plan.slots) < plan.desired_replicas:
         plan.report.add_message(exclusive_wait)
     _assign_kept_tasks(view, plan)
+
+
+def _awaits_conversion(view: ClusterView, plan: ServicePlan) -> bool:
+    """Return whether the service's old tasks will stop for a volume's conversion to btrfs, and can be updated then."""
+    if not any(slot.outdated for slot in plan.slots.values()):
+        return False
+    volumes = [view.state.volumes[name].value for name in list_pending_conversions(view.state, [plan.service])]
+    return any(
+        volume.is_provisioned and not find_failures(view.state, OperationKind.MOVE, volume) for volume in volumes
+    )
+
+
+def _adds_only_lease(earlier: Service | None, current: Service) -> bool:
+    """Return whether a service's revision differs from an earlier one only in needing a lease for its volumes."""
+
+    def remove_lease(template: TaskTemplate) -> TaskTemplate:
+        mounts = tuple(mount.model_copy(update={"needs_lease": False}) for mount in template.mounts)
+        return template.model_copy(update={"mounts": mounts, "lease_s": LEASE_S, "salt": ""})
+
+    if earlier is None or not current.spec.template.needs_lease:
+        return False
+    old_template = earlier.spec.template
+    new_template = current.spec.template
+    return old_template.mounts != new_template.mounts and remove_lease(old_template) == remove_lease(new_template)
 
 
 def _assign_kept_tasks(view: ClusterView, plan: ServicePlan) -> None:

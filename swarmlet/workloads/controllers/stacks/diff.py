@@ -65,6 +65,7 @@ _COMPOSE_NAMES = (
     ("mode", "deploy.mode"),
     ("placement", "deploy.placement"),
     ("replicas", "deploy.replicas"),
+    ("replicates_anonymous_volumes", "x-swarmlet.survive"),
     ("auto_update", "x-swarmlet.auto_update"),
     ("autoscale", "x-swarmlet.autoscale"),
     ("ingress", "x-swarmlet.ingress"),

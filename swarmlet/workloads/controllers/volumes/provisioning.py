@@ -11,6 +11,7 @@ from posixpath import normpath
 
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, TaskId, VolumeId
 from swarmlet.model.objects import TASKS, Service, Task
+from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volume_claims import (
@@ -91,13 +92,28 @@ def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | N
         if not mount.read_only and options is not None and options.volume_class is VolumeClass.BTRFS:
             btrfs_options.append(options)
     if not btrfs_options:
-        return None
+        return VolumeOptions(replicas=2) if spec.replicates_anonymous_volumes else None
     most_replicated = max(btrfs_options, key=lambda options: options.replicas)
 
     # The named volume's size, opt-outs and backup settings are not inherited. A size limit implies btrfs, so without
     # the limit, btrfs must be requested explicitly.
     overrides = {"backup": None, "is_left_out_of_backups": False, "has_snapshots": True, "size_bytes": 0, "btrfs": True}
     return most_replicated.model_copy(update=overrides)
+
+
+def lease_anonymous_volumes(service: Service, template: TaskTemplate, claims: Iterable[VolumeClaim]) -> TaskTemplate:
+    """Return the template for a task of a service, with a lease if it writes to replicated anonymous volumes.
+
+    Admission adds the lease for a named volume. It cannot know whether an image declares volumes, and a lease for
+    every service would delay the replacement of those without data.
+    """
+    if template.needs_lease or not service.spec.replicates_anonymous_volumes:
+        return template
+    mounts = {mount.target: mount for mount in template.mounts}
+    for claim in claims:
+        if claim.is_anonymous and not claim.mount.read_only:
+            mounts[claim.mount.target] = claim.mount.model_copy(update={"needs_lease": True})
+    return template.model_copy(update={"mounts": tuple(mounts.values())})
 
 
 def list_pending_conversions(state: ClusterState, services: Iterable[Service]) -> set[str]:
@@ -107,7 +123,7 @@ def list_pending_conversions(state: ClusterState, services: Iterable[Service]) -
     """
     names = set()
     for service in services:
-        if not service.spec.volume_options:
+        if not service.spec.volume_options and not service.spec.replicates_anonymous_volumes:
             continue
         # Check the volume behind each mount (claim) of each replica. The class LOCAL is a plain volume.
         for replica in list_replicas(state, service):
@@ -269,6 +285,9 @@ def _register_image_volumes(
         volume = build_volume(service, claim.as_first_copy(), task.node, now)
         step = step.merge(build_write(volume, None))
         refs_by_target[target] = volume.ref
+    if service.spec.replicates_anonymous_volumes and not task.template.needs_lease:
+        # The leader replaces this task, which has not started, with one that has a lease (`lease_anonymous_volumes`).
+        return step.with_preconditions(state.tasks[task.id].unchanged_precondition)
     return step.merge(state.tasks[task.id].build_update(volumes=refs_by_target))
 
 

@@ -20,11 +20,12 @@ from swarmlet.model.volume_claims import (
     is_node_local,
     volume_problem,
 )
-from swarmlet.model.volumes import CopyRole, OperationKind, Volume
+from swarmlet.model.volumes import CopyRole, OperationKind, Volume, VolumeClass
 from swarmlet.workloads.controllers.dependencies import find_dependencies
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.pods import pod_key_of
 from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord
+from swarmlet.workloads.controllers.volumes.provisioning import lease_anonymous_volumes
 
 
 def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) -> str:
@@ -57,6 +58,11 @@ def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) 
         lacks_volume = mounted is None and claim.name in state.volumes
         if has_other_volume or lacks_volume:
             return f"volume {claim.name} must be mounted at {claim.mount.target}"
+        # A volume that is not on btrfs yet will stop the task for its conversion anyway.
+        stored = state.volumes.get(claim.name)
+        is_on_btrfs = stored is not None and stored.value.volume_class is VolumeClass.BTRFS
+        if is_on_btrfs and lease_anonymous_volumes(service, task.template, [claim]) != task.template:
+            return f"volume {claim.name} is replicated, so its writer needs a lease"
     if task.volumes:
         return ""
     # A task without volumes of its own must still follow those of its pod.

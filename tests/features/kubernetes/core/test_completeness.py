@@ -79,6 +79,7 @@ SERVICES: list[dict[str, Any]] = [
                 {"kind": "volume", "source": "v", "target": "/v"}, {"kind": "volume", "source": "w", "target": "/w"},
                 {"kind": "volume", "source": "n", "target": "/n", "driver_options": {"type": "nfs"}},
                 {"kind": "bind", "source": "/srv", "target": "/b", "propagation": "rslave"},
+                {"kind": "volume", "target": "/a"},
                 {"kind": "tmpfs", "target": "/t"}, {"kind": "tmpfs", "target": "/u", "options": ["noexec"]},
             ],
             "files": [
