@@ -152,6 +152,8 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "ScannerState.version_note": VersionedFeature(4, "notes on grype", instead=DowngradeAction.DEFAULT),
     "ServiceSpec.replicates_anonymous_volumes": VersionedFeature(5, "'survive: server'"),
     "RepositoryWatch.channels": VersionedFeature(4, "pre-releases", instead=DowngradeAction.DEFAULT),
+    "VolumeOptions.confirms_writes": VersionedFeature(5, "confirm_writes"),
+    "Volume.synced_replicas": VersionedFeature(5, "confirmed writes"),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 
