@@ -2,7 +2,7 @@
 
 Some data needs no replica, and is left alone: that of a global service belongs to its node, that of a service with
 `pin_to_data: false` is disposable, and a network share is on no node. A host path would defeat the setting, and is an
-error. An external volume has its settings from elsewhere, and `workloads.server_loss` reports it if it has one copy.
+error. An external volume has its settings from elsewhere, and `features.server_loss` reports it if it has one copy.
 """
 
 from collections.abc import Mapping

@@ -32,6 +32,7 @@ from swarmlet.features.projects.feature import PROJECTS
 from swarmlet.features.rehearsals.feature import REHEARSALS
 from swarmlet.features.scanning.feature import SCANNING
 from swarmlet.features.secrets.feature import SECRETS
+from swarmlet.features.server_loss.feature import SERVER_LOSS
 from swarmlet.features.sessions.feature import SESSIONS
 from swarmlet.features.stacks.feature import STACKS
 from swarmlet.features.templates.feature import TEMPLATES
@@ -57,6 +58,7 @@ TASK_RUNNER_FEATURES = (
 FEATURES = (
     *TASK_RUNNER_FEATURES,
     PROJECTS,
+    SERVER_LOSS,
     NODES,
     SESSIONS,
     DIAGNOSIS,

@@ -31,7 +31,7 @@ ALLOWED = (
     (r"POST stacks/{stack}/git/webhook", "forge", "no"),
     (r"(PUT stacks/{stack}/git|POST stacks/{stack}/git/approvals)", "admin", "own"),
     (r"GET stacks/{stack}/git", "deployer", "own"),
-    (r"GET (follows|deployments|updates)", "viewer", "any"),
+    (r"GET (follows|deployments|updates|server-losses)", "viewer", "any"),
     (r"GET (status|whoami|openapi.json|events|stacks|services|tasks|jobs|networks|ingress)", "viewer", "any"),
     (r"GET (certificate-authority|secrets|configs|encryption-keys|policies)", "viewer", "any"),
     (r"POST dashboard/links", "viewer", "any"),

@@ -89,7 +89,9 @@ def update(
     elif detach:
         print_result(reply, f"{stack}: deployment {reply.deployment} is {reply.status}")
     else:
-        watch_deployment(client, stack, reply, ProgressPrinter(), timeout, may_ask=is_interactive())
+        watch_deployment(
+            client, stack, reply, ProgressPrinter(), timeout, may_ask=is_interactive(), earlier_losses=None
+        )
 
 
 def _list_updates(client: ApiClient, target: str | None) -> None:

@@ -64,6 +64,7 @@ AIMED = {
     "POST /v1/templates/search": [Request(body={"source": "file:///"})],
     "GET /v1/updates": [UNAIMED, BY_STACK],
     "GET /v1/volumes": [UNAIMED, BY_STACK],
+    "GET /v1/server-losses": [UNAIMED, BY_STACK],
     "GET /v1/jobs": [UNAIMED, BY_STACK],
     "GET /v1/services": [UNAIMED, BY_STACK],
     "GET /v1/tasks": [UNAIMED, BY_STACK, BY_SERVICE, Request("node=node1&all=true")],

@@ -12,9 +12,9 @@ from swarmlet.features.deployments.plan.volume_changes import describe_volume_ch
 from swarmlet.features.deployments.routes.history import list_unsettled_deployments
 from swarmlet.features.diagnosis.routes.diagnose import _scope
 from swarmlet.features.machines.reboot.health import measure_baseline
-from swarmlet.features.machines.reboot.impact import RebootImpact
 from swarmlet.features.nodes.losses import list_node_losses
 from swarmlet.features.nodes.views import find_nodes
+from swarmlet.features.server_loss.impact import ServerImpact
 from swarmlet.features.stacks.routes.stacks import stack_view
 from swarmlet.features.volumes.core.maintenance import maintain_volumes
 from swarmlet.features.volumes.core.progress import Decisions
@@ -98,7 +98,7 @@ REPORTS: dict[str, Callable[[FakeCluster], object]] = {
     "diagnosis of the node": lambda cluster: _scope(take_snapshot(cluster), ADMIN, N1),
     "unsettled deployments": lambda cluster: list_unsettled_deployments(take_snapshot(cluster), None),  # type: ignore[arg-type]
     "data of the node": lambda cluster: find_nodes(take_snapshot(cluster), N1)[0].data,
-    "downtime of a reboot": lambda cluster: RebootImpact(get_inputs(cluster)).find_downtime(N1, loses_quorum=True),
+    "downtime of a reboot": lambda cluster: ServerImpact(get_inputs(cluster)).find_downtime(N1, loses_quorum=True),
     "health after a reboot": lambda cluster: measure_baseline(get_inputs(cluster), N1),
     "plan of a drain": plan_drain,
     "obstacles of a drain": list_drain_obstacles,

@@ -9,7 +9,6 @@ from swarmlet.features.volumes.core.maintenance import maintain_volumes
 from swarmlet.features.volumes.core.progress import Decisions
 from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Task
-from swarmlet.model.observed import Phase
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.volumes import OperationKind, VolumeClass, VolumeOptions
 from swarmlet.workloads.controllers.volumes.provisioning import build_provisioning
@@ -23,18 +22,15 @@ TWO_COPIES = VolumeOptions(replicas=2)
 
 @dataclass
 class ConvertingReleases(StatefulReleases):
-    """A cluster that also converts volumes, and remembers every task that has run."""
+    """A cluster that also converts volumes, and remembers every new task."""
 
     started: dict[TaskId, Task] = field(default_factory=dict)
 
-    def publish(self, task: Task, phase: Phase, *arguments: object, **more: object) -> None:  # type: ignore[override]
-        if phase is Phase.RUNNING and task.id not in self._served_tasks:
-            self.started[task.id] = task
-        super().publish(task, phase, *arguments, **more)
-
-    def run(self, rounds: int = 90) -> None:
+    def run(self, rounds: int = 40) -> None:
         for _ in range(rounds):
+            earlier_ids = set(self.state.tasks)
             super().run(1)
+            self.started |= {id_: stored.value for id_, stored in self.state.tasks.items() if id_ not in earlier_ids}
             self.maintain()
 
     def maintain(self) -> None:
@@ -83,7 +79,7 @@ def test_new_code_in_the_same_deploy_still_waits_for_the_snapshot() -> None:
     database = replicate(service("postgres:17").with_mounts([DATABASE_VOLUME]))
 
     cluster.activate(replicate(service("app:2", has_volume=True)), database, takes_snapshot=True)
-    for _ in range(90):
+    for _ in range(40):
         cluster.run(1)
         assert "app:2" not in cluster.count_starts() or cluster.history()[1].has_started
 

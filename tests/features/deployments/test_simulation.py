@@ -11,7 +11,7 @@ from swarmlet.features.deployments import rehearsal
 from swarmlet.features.deployments.plan import gate, risks
 from swarmlet.features.deployments.stages import restore, start
 from swarmlet.features.deployments.undo import quiescence, restores, traffic
-from swarmlet.features.machines.reboot.impact import RebootImpact
+from swarmlet.features.server_loss.impact import ServerImpact
 from swarmlet.features.volumes.core.progress import advance_jointly
 from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.objects import Service
@@ -144,9 +144,9 @@ def test_a_cancellation_that_leaves_restic_s_lock_is_caught(
 def test_a_reboot_that_is_planned_from_the_tasks_of_an_instant_is_caught(
     monkeypatch: pytest.MonkeyPatch, stops_at_once: bool, violation: str
 ) -> None:
-    monkeypatch.setattr(RebootImpact, "_find_expected_services", lambda *_: [])
+    monkeypatch.setattr(ServerImpact, "_find_expected_services", lambda *_: [])
     if not stops_at_once:
-        monkeypatch.setattr(RebootImpact, "is_tied", lambda *_: False)
+        monkeypatch.setattr(ServerImpact, "is_tied", lambda *_: False)
 
     with pytest.raises(Violation, match=violation):
         search(Operation.DEPLOY, Operation.REBOOT)

@@ -5,7 +5,7 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain
 from typing import Annotated
@@ -58,6 +58,8 @@ from swarmlet.features.projects.commands.compose_files import (
     build_encrypted_deploy_request,
 )
 from swarmlet.features.projects.commands.names import resolve_stack
+from swarmlet.features.server_loss.client import describe_changed_loss, fetch_losses
+from swarmlet.features.server_loss.schema import StackLossView
 from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
 from swarmlet.features.stacks.commands.images.build_step import (
     NoBuildOption,
@@ -154,6 +156,7 @@ def deploy(
         client.call(DEPLOY_STACK, stack, body=build_request(None))  # prints the plan and exits
         return
 
+    earlier_losses = fetch_losses(client, stack)
     # The deployment is recorded before the build, so that the history has it even if that fails.
     intent = _describe_intent(project, commit, rehearses=rehearse, applies=apply)
     opened = client.call(OPEN_DEPLOYMENT, stack, body=intent)
@@ -177,7 +180,7 @@ def deploy(
         outcome = "rehearsing" if rehearse else "committed"
         print_result(reply, f"{stack}: {outcome}, {summarize_changes(reply)} (deployment {number})")
         return
-    watch_deployment(client, stack, reply, progress, timeout, may_ask=may_ask)
+    watch_deployment(client, stack, reply, progress, timeout, may_ask=may_ask, earlier_losses=earlier_losses)
 
 
 def _describe_intent(project: ComposeInputs, commit: str, *, rehearses: bool, applies: bool) -> DeploymentIntent:
@@ -248,8 +251,12 @@ def watch_deployment(
     timeout_s: float | None,
     *,
     may_ask: bool,
+    earlier_losses: Sequence[StackLossView] | None = (),
 ) -> None:
-    """Watch a deployment to its outcome, and print that. Raises `SwarmletError` unless it has succeeded."""
+    """Watch a deployment to its outcome, and print that. Raises `SwarmletError` unless it has succeeded.
+
+    It also prints what the loss of a server would do, unless `earlier_losses` says the same or is None.
+    """
     watcher = Watcher(client, stack, reply.deployment, progress)
     view = watcher.wait(timeout_s)
 
@@ -272,6 +279,9 @@ def watch_deployment(
     stack_view = _fetch_settled_stack(client, stack)
     changes = summarize_changes(reply, undelivered=report_deliveries(reply, stack_view.deliveries))
     summary = f"{stack}: {summarize_health(stack_view.services, progress)}, {changes}"
+    if earlier_losses is not None and not is_machine_readable():
+        for line in describe_changed_loss(client, stack, earlier_losses):
+            print_text(line)
     print_result(stack_view, chain([summary], format_endpoints(client, stack_view)))
 
 

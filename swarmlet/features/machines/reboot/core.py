@@ -20,8 +20,8 @@ from swarmlet.features.machines.reboot.health import (
     find_regressions,
     measure_baseline,
 )
-from swarmlet.features.machines.reboot.impact import RebootImpact
 from swarmlet.features.machines.upgrade.core import NO_REPORT, TEXT_CHARS_MAX, Survey
+from swarmlet.features.server_loss.impact import ServerImpact
 from swarmlet.features.volumes.core.operations import describe_operation
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import FieldOf
@@ -76,7 +76,7 @@ class Decision(Struct, frozen=True):
     """The voter that should take over the leadership."""
 
 
-def plan_node(node: NodeId, survey: Survey, impact: RebootImpact) -> NodePlan:
+def plan_node(node: NodeId, survey: Survey, impact: ServerImpact) -> NodePlan:
     """Return the consequences of rebooting a node now."""
     report = survey.members[node].report
     voter_count = len(survey.voters)
@@ -149,7 +149,7 @@ class _Turn:
         self._survey = survey
         self._inputs = inputs
         self._state = inputs.state
-        self._impact = RebootImpact(inputs)
+        self._impact = ServerImpact(inputs)
 
     def decide(self) -> Decision:
         """Return the node's next step."""

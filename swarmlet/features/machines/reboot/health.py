@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from math import isfinite
 from typing import NamedTuple
 
-from swarmlet.features.machines.reboot.impact import is_serving
+from swarmlet.features.server_loss.impact import is_serving
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS, FaultKind, find_faults
 from swarmlet.model.ids import NodeId, ServiceId, stack_of
 from swarmlet.model.objects import Task

@@ -13,9 +13,11 @@ from swarmlet.features.machines import endpoints
 from swarmlet.features.machines.doctor.cluster.checks import check_cluster
 from swarmlet.features.machines.doctor.cluster.facts import ExaminedCluster, ExaminedNode
 from swarmlet.features.machines.doctor.cluster.probes import send_token
+from swarmlet.features.machines.doctor.results import CheckResult
 from swarmlet.features.machines.schema.doctor import CheckResultView, ProbeReply, ProbeRequest
 from swarmlet.features.nodes.schema.cluster import VoterView
 from swarmlet.features.nodes.views import voters_view
+from swarmlet.features.server_loss.views import build_loss_views
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.observed import Liveness
@@ -25,9 +27,12 @@ routes = Routes()
 
 @routes.handle(endpoints.EXAMINE_CLUSTER, by_voter=True)
 async def examine_cluster(call: Call) -> list[CheckResultView]:
-    """Check quorum, nodes, replication lag, versions, clocks and certificates, and probe the links between nodes."""
+    """Check quorum, nodes, lag, versions, clocks, certificates, links, and whether stacks survive a server's loss."""
     facts = await _collect_cluster_facts(call.agent)
-    return [CheckResultView.from_sources(result, scope="cluster") for result in check_cluster(facts)]
+    results = check_cluster(facts)
+    for view in await call.run_in_thread(lambda snapshot: build_loss_views(snapshot.reconcile_input)):
+        results.append(CheckResult("server loss", "ok" if view.survives else "warning", view.summary, view.next_step))
+    return [CheckResultView.from_sources(result, scope="cluster") for result in results]
 
 
 @routes.handle(endpoints.SEND_PROBES, by_voter=True)

@@ -1,6 +1,7 @@
 """Routes for rolling reboots."""
 
 import secrets
+from collections import defaultdict
 from collections.abc import Collection
 from itertools import chain
 
@@ -12,10 +13,11 @@ from swarmlet.api.container_losses import measure_container_losses
 from swarmlet.api.routes import Routes
 from swarmlet.features.machines import endpoints
 from swarmlet.features.machines.reboot.core import abort, build_reboot_write, plan_node
-from swarmlet.features.machines.reboot.impact import RebootImpact
 from swarmlet.features.machines.schema.reboots import RebootNodeView, RebootPlanView, RebootRequest, RebootView
 from swarmlet.features.machines.upgrade.core import NO_REPORT
 from swarmlet.features.machines.upgrade.driver import UpgradeDriver
+from swarmlet.features.server_loss.impact import ServerImpact
+from swarmlet.features.server_loss.views import build_loss_views
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.losses import Loss, check_losses
 from swarmlet.model.objects import Task
@@ -42,7 +44,13 @@ async def plan_reboot(call: Call) -> RebootPlanView:
     survey = await call.agent.get(UpgradeDriver).survey()
 
     def build(snapshot: ClusterSnapshot) -> RebootPlanView:
-        impact = RebootImpact(snapshot.reconcile_input)
+        impact = ServerImpact(snapshot.reconcile_input)
+        fragile_stacks = defaultdict[str, list[str]](list)
+        for stack_view in build_loss_views(snapshot.reconcile_input):
+            for server in stack_view.servers:
+                if not server.is_survived:
+                    fragile_stacks[server.node].append(stack_view.stack)
+
         nodes = []
         for node in sorted(survey.members, key=survey.rank):
             member = survey.members[node]
@@ -53,6 +61,7 @@ async def plan_reboot(call: Call) -> RebootPlanView:
                 name=member.name,
                 is_responding=member.report is not NO_REPORT,
                 reboot_reason=member.report.reboot_reason,
+                stacks_at_risk=sorted(fragile_stacks[snapshot.node_name(node)]),
             )
             nodes.append(view)
         return RebootPlanView(nodes=nodes)
@@ -67,7 +76,7 @@ async def _measure_losses(call: Call, nodes: Collection[NodeId]) -> list[Loss]:
     """Return the files outside volumes that are lost when tasks move off these nodes before their reboots."""
 
     def list_moving_tasks(snapshot: ClusterSnapshot) -> list[Task]:
-        impact = RebootImpact(snapshot.reconcile_input)
+        impact = ServerImpact(snapshot.reconcile_input)
         active_tasks = chain.from_iterable(map(impact.list_active_tasks, nodes))
         return [task for task in active_tasks if impact.can_move(task)]
 
@@ -104,7 +113,7 @@ async def start_reboot(call: Call[RebootRequest]) -> RebootView:
             node=nodes[0],
             step_started_at=snapshot.now,
         )
-        impact = RebootImpact(snapshot.reconcile_input)
+        impact = ServerImpact(snapshot.reconcile_input)
         for node in nodes:
             if refusal := plan_node(node, survey, impact).find_refusal(reboot):
                 raise web.HTTPConflict(text=f"{snapshot.node_name(node)} cannot be rebooted: {refusal}")

@@ -51,6 +51,8 @@ class RebootNodeView(LossReport):
     """Whether the cluster accepts no changes while it is away."""
     downtime: list[str]
     """The services that have no ready task while it is away."""
+    stacks_at_risk: list[str] = Field(default_factory=list)
+    """The stacks that stay down or lose data if it does not return."""
 
 
 class RebootPlanView(ApiModel):

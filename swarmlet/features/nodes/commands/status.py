@@ -5,14 +5,19 @@ import typer
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import print_if_machine_readable, print_text
 from swarmlet.features.nodes.endpoints import GET_STATUS
+from swarmlet.features.nodes.schema.cluster import StatusReport
+from swarmlet.features.server_loss.client import fetch_losses
+
+LOSSES_SHOWN_MAX = 5
 
 app = typer.Typer()
 
 
 @app.command()
 def status() -> None:
-    """Show the cluster's leader, nodes, tasks and problems."""
-    view = connect().call(GET_STATUS)
+    """Show the cluster's leader, nodes, tasks and problems, and what the loss of a server would do."""
+    client = connect()
+    view = StatusReport.from_sources(client.call(GET_STATUS), server_losses=fetch_losses(client))
     if print_if_machine_readable(view):
         return
     print(f"cluster   {view.cluster}, store revision {view.revision}, term {view.term}")
@@ -25,5 +30,9 @@ def status() -> None:
         print_text(f"reboot    in progress, {view.reboot_activity}")
     elif view.needing_reboot:
         print_text(f"reboot    needed on {', '.join(view.needing_reboot)}: run 'swarmlet machine reboot'")
+    for loss in view.server_losses[:LOSSES_SHOWN_MAX]:
+        print_text(f"outlook   {loss.line}")
+    if len(view.server_losses) > LOSSES_SHOWN_MAX:
+        print(f"outlook   No other stack fares worse. 'swarmlet status -o json' lists all {len(view.server_losses)}.")
     for problem in view.problems:
         print_text(f"problem   {problem}")

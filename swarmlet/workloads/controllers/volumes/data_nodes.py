@@ -111,7 +111,7 @@ def find_refusals(inputs: ReconcileInput, group: PlacementGroup) -> dict[NodeId,
             scheduler_nodes[task.node].update_reservations(replace(request, allocated=task.devices))
 
     rules = PreparedRules.for_request(
-        _build_request(state, group), ClusterTopology(scheduler_nodes.values()), _ALL_FILTERS
+        build_group_request(state, group), ClusterTopology(scheduler_nodes.values()), _ALL_FILTERS
     )
     refusals = {}
     for node, scheduler_node in scheduler_nodes.items():
@@ -155,7 +155,7 @@ def _build_scheduler_node(inputs: ReconcileInput, node: NodeId) -> SchedulerNode
     return build_scheduler_node(state.nodes[node].value, observed_node, inputs.voters, inputs.now, feature_level)
 
 
-def _build_request(state: ClusterState, group: PlacementGroup) -> PlacementRequest:
+def build_group_request(state: ClusterState, group: PlacementGroup) -> PlacementRequest:
     """Return one scheduling request for all service replicas of a group, as if they were a single pod."""
     services = [state.services[replica.service].value for replica in group.replicas]
     if not services:

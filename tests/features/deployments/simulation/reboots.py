@@ -3,9 +3,9 @@
 from typing import TYPE_CHECKING
 
 from swarmlet.features.machines.reboot import core
-from swarmlet.features.machines.reboot.impact import RebootImpact
 from swarmlet.features.machines.upgrade.core import Member, Survey
 from swarmlet.features.machines.upgrade.protocol import NodeReport
+from swarmlet.features.server_loss.impact import ServerImpact
 from swarmlet.model.ids import NodeId
 from swarmlet.model.reboots import Reboot, RebootStep
 from swarmlet.model.transaction import Transaction
@@ -29,7 +29,7 @@ class RebootShell:
     def build_start(self, node: NodeId) -> Transaction:
         """Return the transaction of `machine reboot NODE --yes`, which is empty if that is refused."""
         sim = self._sim
-        plan = core.plan_node(node, self._survey(), RebootImpact(sim.inputs))
+        plan = core.plan_node(node, self._survey(), ServerImpact(sim.inputs))
         if self.active or plan.obstacle:
             return Transaction((), ())
         reboot = Reboot(

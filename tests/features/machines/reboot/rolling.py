@@ -5,9 +5,9 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from swarmlet.features.machines.reboot.core import build_reboot_write, decide, plan_node
-from swarmlet.features.machines.reboot.impact import RebootImpact
 from swarmlet.features.machines.upgrade.core import Member, Survey
 from swarmlet.features.machines.upgrade.protocol import NodeReport
+from swarmlet.features.server_loss.impact import ServerImpact
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
@@ -61,7 +61,7 @@ class RollingReboot:
                 assert self.cluster.commit(stored.build_update(status=DeploymentStatus.HEALTHY))
         survey = self.survey()
         nodes = sorted(map(NodeId, names or self.cluster.nodes), key=survey.rank)
-        plans = [plan_node(node, survey, RebootImpact(self.inputs)) for node in nodes]
+        plans = [plan_node(node, survey, ServerImpact(self.inputs)) for node in nodes]
         reboot = Reboot(
             id="r",
             nodes=tuple(nodes),

@@ -137,6 +137,8 @@ def _describe_plan(plan: RebootPlanView) -> list[str]:
         lines.append(f"Reboot {node.name} ({node.reboot_reason})." if node.reboot_reason else f"Reboot {node.name}.")
         if node.downtime:
             lines.append(f"  Down until it is back: {', '.join(node.downtime)}.")
+        if node.stacks_at_risk:
+            lines.append(f"  At risk if it does not return: {', '.join(node.stacks_at_risk)}. See 'swarmlet status'.")
         if node.loses_quorum:
             lines.append("  The cluster has no quorum meanwhile, so it accepts no changes and holds no floating IP.")
             lines.append("  If this host does not return, do not count on an alert.")

@@ -22,6 +22,7 @@ import { Feed } from "../panels/Feed";
 import { branchOf, Commit, Git } from "../panels/Git";
 import { Logs } from "../panels/Logs";
 import { Metrics } from "../panels/Metrics";
+import { ServerLoss } from "../panels/ServerLoss";
 import { Endpoints, Services } from "../panels/Services";
 import { Variables } from "../panels/Variables";
 import { can } from "../state/cluster";
@@ -347,6 +348,7 @@ function Summary({ name, stack, follow, clone, clones }: Props & { stack: StackV
         />
       </Card>
       <Services services={{ data: { items: stack.services } }} isOneStack />
+      <ServerLoss stack={name} />
       <Protection stack={name} />
       <Card title="Recent activity" actions={<a href={`#/events?stack=${name}`}>All events</a>}>
         <Feed stack={name} limit={RECENT_EVENTS} />

@@ -2,7 +2,7 @@
 
 Tasks with local data stay, because moving a volume takes longer than a reboot and stops its service too.
 
-The user accepts the downtime once, and it is enforced for the whole reboot. So it follows from where a service must
+The user accepts a reboot's downtime once, and it is enforced to its end. So it follows from where a service must
 run, and not only from its present tasks, of which a deploy or a move leaves none for a while.
 """
 
@@ -14,7 +14,7 @@ from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Liveness
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.spec import ServiceMode
-from swarmlet.model.volume_claims import PlacementGroup, list_replicas
+from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, list_replicas
 from swarmlet.workloads.controllers.nodes.eligibility import is_stop_first
 from swarmlet.workloads.controllers.nodes.records import (
     build_placement_request,
@@ -26,7 +26,7 @@ from swarmlet.workloads.controllers.stacks.deployments import has_completed
 from swarmlet.workloads.controllers.view.pods import services_by_pod
 from swarmlet.workloads.controllers.view.task import occupies_node
 from swarmlet.workloads.controllers.view.volumes import VolumeRelations
-from swarmlet.workloads.scheduler import ClusterTopology, SchedulerNode
+from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest, SchedulerNode
 from swarmlet.workloads.scheduler.filters import ELIGIBILITY_FILTERS, FILTERS
 from swarmlet.workloads.scheduler.rules import PreparedRules, SchedulerRules
 
@@ -43,7 +43,7 @@ def is_serving(inputs: ReconcileInput, task: Task) -> bool:
     return is_confirmed and status.ready
 
 
-class RebootImpact:
+class ServerImpact:
     """Answers for one state of the cluster, with the scheduler's own filters."""
 
     def __init__(self, inputs: ReconcileInput) -> None:
@@ -81,6 +81,17 @@ class RebootImpact:
         spec = self._state.services[task.service].value.spec
         return is_stop_first(spec) or task.service in self._volumes.writers or bool(task.template.pod)
 
+    def is_served_elsewhere(self, service: ServiceId, node: NodeId) -> bool:
+        """Return whether a service has a ready task on another node."""
+        replicas = (stored.value for stored in self._state.tasks_of(service))
+        return any(task.node != node and is_serving(self._inputs, task) for task in replicas)
+
+    def build_request(self, service: Service) -> PlacementRequest:
+        """Return the scheduler's request for a task of a service, together with the rest of its pod."""
+        request = build_placement_request(service.id, service.spec.template, service.spec)
+        pod_members = self._pods.get((service.stack, service.spec.template.pod))
+        return merge_pod_request(request, pod_members) if pod_members else request
+
     def find_downtime(self, node: NodeId, *, loses_quorum: bool) -> tuple[ServiceId, ...]:
         """Return the services that will have no ready task while a node is away, sorted.
 
@@ -93,10 +104,8 @@ class RebootImpact:
 
         down_services = set()
         for service in staying_services:
-            replicas = (stored.value for stored in self._state.tasks_of(service))
-            is_served_elsewhere = any(task.node != node and is_serving(self._inputs, task) for task in replicas)
             # A task that serves elsewhere now may be about to follow its data to this node.
-            if not is_served_elsewhere or self._is_tied_by_data(service, node):
+            if not self.is_served_elsewhere(service, node) or self._is_tied_by_data(service, node):
                 down_services.add(service)
 
         # Without a leader no lease is renewed, so tasks that need one stop on the other nodes too.
@@ -110,15 +119,11 @@ class RebootImpact:
 
     def _find_expected_services(self, node: NodeId) -> Iterator[ServiceId]:
         """Yield the services that have their data on a node, and those without a task that fit nowhere else."""
-        services_with_data = set(self._group_data_on(node).services)
-        for service in self._servers:
-            has_task = any(stored.value.may_start for stored in self._state.tasks_of(service.id))
-            if service.id in services_with_data:
+        yield from self.server_ids.intersection(self._group_data_on(node).services)
+        for service in self._unplaced_servers:
+            fits_elsewhere = any(other != node for other in self._find_accepting_nodes(service, _ALL_FILTERS))
+            if not fits_elsewhere and node in self._find_accepting_nodes(service, _ELIGIBILITY_RULES):
                 yield service.id
-            elif not has_task and not self._has_local_data(service):
-                may_run_here = node in self._find_accepting_nodes(service, _ELIGIBILITY_RULES)
-                if may_run_here and set(self._find_accepting_nodes(service, _ALL_FILTERS)) <= {node}:
-                    yield service.id
 
     def _is_tied_by_data(self, service_id: ServiceId, node: NodeId) -> bool:
         stored = self._state.services.get(service_id)
@@ -142,10 +147,7 @@ class RebootImpact:
         return any(self._state.volumes[name].value.node for name in names if name in self._state.volumes)
 
     def _find_accepting_nodes(self, service: Service, filters: SchedulerRules) -> Iterator[NodeId]:
-        request = build_placement_request(service.id, service.spec.template, service.spec)
-        if pod_members := self._pods.get((service.stack, service.spec.template.pod)):
-            request = merge_pod_request(request, pod_members)
-        rules = PreparedRules.for_request(request, self._topology, filters)
+        rules = PreparedRules.for_request(self.build_request(service), self.capacity.cluster, filters)
         return (node.id for node in self._nodes.values() if not rules.rejection_reason(node))
 
     @cached_property
@@ -160,6 +162,26 @@ class RebootImpact:
         return servers
 
     @cached_property
+    def server_ids(self) -> frozenset[ServiceId]:
+        """The ids of the services that are meant to have a ready task."""
+        return frozenset(service.id for service in self._servers)
+
+    @cached_property
+    def _unplaced_servers(self) -> list[Service]:
+        """The services that are meant to have a ready task, and that neither a task nor a volume ties to a node."""
+        servers = []
+        for service in self._servers:
+            has_task = any(stored.value.may_start for stored in self._state.tasks_of(service.id))
+            if not has_task and not self._has_local_data(service):
+                servers.append(service)
+        return servers
+
+    @property
+    def usage(self) -> VolumeUsage:
+        """The index of the volumes' users."""
+        return self._volumes.usage
+
+    @cached_property
     def _volumes(self) -> VolumeRelations:
         return VolumeRelations.of(self._state)
 
@@ -168,8 +190,9 @@ class RebootImpact:
         return services_by_pod(self._state)
 
     @cached_property
-    def _topology(self) -> ClusterTopology:
-        return ClusterTopology(self._nodes.values())
+    def capacity(self) -> ClusterCapacity:
+        """The scheduler's ledger. A caller that places tasks in it must release them again."""
+        return ClusterCapacity(self._nodes.values())
 
     @cached_property
     def _nodes(self) -> dict[NodeId, SchedulerNode]:

@@ -1,0 +1,18 @@
+"""The declaration of the feature that predicts the loss of a server."""
+
+from typing import TYPE_CHECKING
+
+from swarmlet.features import Feature
+
+if TYPE_CHECKING:
+    from swarmlet.agent.component import AgentParts
+
+
+def _load() -> "AgentParts":
+    from swarmlet.agent.component import AgentParts
+    from swarmlet.features.server_loss.routes import routes
+
+    return AgentParts(routes=[routes])
+
+
+SERVER_LOSS = Feature(_load, public=("client", "endpoints", "impact", "schema", "views"))
