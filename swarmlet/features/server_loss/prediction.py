@@ -17,6 +17,7 @@ from swarmlet.features.server_loss.impact import ServerImpact
 from swarmlet.features.server_loss.outcomes import LostWrites, Outage, Weakness
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.exclusive import LEADER_WAIT_FACTOR
+from swarmlet.model.gated_volumes import is_gated, list_promotable_nodes
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, StackName, stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.volume_claims import PlacementGroup, is_scratch_volume, writes_to
@@ -29,6 +30,7 @@ from swarmlet.workloads.controllers.volumes.data_nodes import (
     has_role,
     is_available,
     live_report,
+    may_hold_data,
 )
 from swarmlet.workloads.scheduler import SuccessfulPlacement
 
@@ -146,6 +148,8 @@ def _predict_loss(inputs: ReconcileInput, impact: ServerImpact, node: NodeId) ->
 
 def _list_failovers(inputs: ReconcileInput, impact: ServerImpact, node: NodeId) -> Iterator[_Failover]:
     """Yield each placement group that has data on a node."""
+    tasks = [task for task in impact.list_active_tasks(node) if task.volumes]
+    other_nodes = inputs.state.nodes.keys() - {node}
     handled_names = set[str]()
     for volume in sorted(inputs.state.volumes_on(node), key=lambda volume: volume.name):
         if volume.name in handled_names or not volume.is_provisioned:
@@ -155,12 +159,29 @@ def _list_failovers(inputs: ReconcileInput, impact: ServerImpact, node: NodeId) 
         volumes = group_volumes_on_node(inputs.state, group, node)
         # A group fails over as a whole, so its target needs a replica of every volume.
         targets = set.intersection(*(_find_synced_replicas(inputs, member) for member in volumes))
-        obstacle = _find_obstacle(group, volumes, list(impact.list_active_tasks(node)), has_target=bool(targets))
+        obstacle = _find_obstacle(group, volumes, tasks, has_target=bool(targets))
+        # A node that the placement rules exclude gets no replica, so waiting for one would not help.
+        is_behind = obstacle is not None and obstacle.weakness is Weakness.REPLICA_BEHIND
+        if is_behind and group.services and not any(may_hold_data(inputs, group, other) for other in other_nodes):
+            obstacle = Cause(Weakness.NO_PLACE, group.services[0])
         yield _Failover(group, volumes, sorted(targets), obstacle)
 
 
 def _find_synced_replicas(inputs: ReconcileInput, volume: Volume) -> set[NodeId]:
-    return {node for node in volume.synced_replicas if has_role(inputs, node, volume, CopyRole.REPLICA)}
+    # A replica that keeps up reports its time only every third of `max_lag_s`. The rest is needed for the lease.
+    oldest_at = inputs.now - volume.options.max_lag_s / 2 - volume.options.sync_interval_s
+    recent_nodes = {node for node, synced_at in _map_replica_times(inputs, volume).items() if synced_at >= oldest_at}
+    return recent_nodes.intersection(list_promotable_nodes(inputs.state, volume))
+
+
+def _map_replica_times(inputs: ReconcileInput, volume: Volume) -> dict[NodeId, float]:
+    """Return the time of each complete replica that an available node reports."""
+    times = {}
+    for node in volume.replica_nodes:
+        report = live_report(inputs, node, volume)
+        if report and has_role(inputs, node, volume, CopyRole.REPLICA):
+            times[node] = report.synced_at
+    return times
 
 
 def _find_obstacle(
@@ -236,15 +257,9 @@ def _recover(
 def _find_write_loss(inputs: ReconcileInput, volume: Volume) -> WriteLoss:
     """Return the writes that a volume loses if its primary never returns."""
     if _find_synced_replicas(inputs, volume):
-        return WriteLoss(LostWrites.UNCONFIRMED if volume.options.confirms_writes else LostWrites.LAST_SECONDS)
-
-    replica_times = []
-    for node in volume.replica_nodes:
-        report = live_report(inputs, node, volume)
-        if report and has_role(inputs, node, volume, CopyRole.REPLICA):
-            replica_times.append(report.synced_at)
-    if replica_times:
-        return WriteLoss(LostWrites.SINCE_REPLICA, max(replica_times))
+        return WriteLoss(LostWrites.UNCONFIRMED if is_gated(inputs.state, volume) else LostWrites.LAST_SECONDS)
+    if replica_times := _map_replica_times(inputs, volume):
+        return WriteLoss(LostWrites.SINCE_REPLICA, max(replica_times.values()))
 
     record = inputs.state.tables[VOLUME_BACKUPS].objects.get(volume.name)
     for backup in reversed(record.value.backups_of(volume.id) if record else ()):

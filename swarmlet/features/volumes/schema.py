@@ -82,6 +82,8 @@ class VolumeCopyView(ApiModel):
     free_bytes: int | None = None
     lag_s: float | None = None
     """For a replica: an upper bound on its age. It may be too high by a third of `max_lag`."""
+    is_in_sync: bool | None = None
+    """For a replica: whether it has every write that the ingress has acknowledged. Null without `confirm_writes`."""
     error: str = ""
 
 
@@ -105,6 +107,8 @@ class DataLossView(ApiModel):
     since: float
     until: float
     former_node: str
+    spares_confirmed_writes: bool = False
+    """Whether every write that the ingress had acknowledged was kept."""
 
 
 class VolumeView(ApiModel):
