@@ -13,6 +13,7 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration, format_name_list
 from swarmlet.model.revision_links import is_init_service
+from swarmlet.model.spec import ServiceSpec
 from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.dependencies import find_dependencies
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -114,7 +115,7 @@ def _choose_next_step(inputs: ReconcileInput, stack: StackName, services: Sequen
     if loss.cause is None:
         return ""
     weakness, subject = loss.cause
-    if weakness is Weakness.ONE_COPY and any(service.spec.replicates_anonymous_volumes for service in services):
+    if weakness is Weakness.ONE_COPY and any(_has_replicas(service.spec) for service in services):
         return f"Give volume {subject} a replica with 'replicas: 2'."
     if weakness is not Weakness.QUORUM:
         return _NEXT_STEPS[weakness].format(subject=subject)
@@ -125,6 +126,10 @@ def _choose_next_step(inputs: ReconcileInput, stack: StackName, services: Sequen
     if len(inputs.voters) < VOTERS_MIN:
         return f"For {stack} to survive that, the cluster needs three servers that vote. See 'swarmlet machine add'."
     return "The cluster has no voter to spare. See 'swarmlet cluster voters'."
+
+
+def _has_replicas(spec: ServiceSpec) -> bool:
+    return spec.replicates_anonymous_volumes or any(options.replicas > 1 for options in spec.volume_options.values())
 
 
 def _has_floating_ip(inputs: ReconcileInput) -> bool:

@@ -65,6 +65,13 @@ def test_clone_has_its_own_hosts_and_nothing_that_reaches_out() -> None:
     assert warnings == ("/srv/files is EMPTY in the clone, because it is a host path or a share",)
 
 
+def test_clone_of_a_stack_that_survives_a_server_has_no_replicas() -> None:
+    services, _ = clone(COMPOSE.replace(', volumes: ["/srv/files:/files"]', "") + "x-swarmlet: {survive: server}\n")
+
+    spec = services["db"].spec
+    assert (spec.volume_options, spec.replicates_anonymous_volumes, spec.template.needs_lease) == ({}, False, False)
+
+
 def test_allowances_take_neither_the_parent_s_ports_nor_its_names() -> None:
     services, _ = clone(allowances=["outbound", "ports", "schedules", "networks"])
 

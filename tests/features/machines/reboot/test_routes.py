@@ -19,6 +19,7 @@ async def test_reboot_starts_only_with_its_consequences_accepted_and_excludes_an
             assert status == 409
             return text
 
+        assert "bank" in plan["stacks_at_risk"]
         assert "would lose its quorum" in await find_refusal(accepted | {"accepts_quorum_loss": False})
         assert "would be down" in await find_refusal(accepted | {"accepted_downtime": []})
         assert (await cluster.send("POST reboot", accepted))["remaining"] == ["node1"]

@@ -224,6 +224,20 @@ def test_a_lost_replica_is_rebuilt_in_another_zone() -> None:
     run_until(sim, lambda: sim.volume().replica_nodes == (D,))
 
 
+@pytest.mark.parametrize("victim", [A, B], ids=["primary", "replica"])
+def test_a_lost_copy_is_rebuilt_on_a_third_node_and_survives_the_next_loss(victim: NodeId) -> None:
+    sim = cluster_with(2)
+
+    sim.inject("power", victim, FOREVER)
+    run_until(sim, lambda: victim not in (sim.volume().node, *sim.volume().replica_nodes))
+    (third,) = sim.volume().replica_nodes
+    assert third in (C, D) and sim.hosts[third].copy(ID).role is CopyRole.REPLICA
+
+    sim.step(10)
+    sim.inject("power", sim.volume().node, FOREVER)
+    run_until(sim, lambda: sim.volume().node == third)
+
+
 def test_more_replicas_convert_a_local_volume_on_its_node() -> None:
     sim = cluster_with(1)
 
