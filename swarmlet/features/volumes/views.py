@@ -17,7 +17,7 @@ from swarmlet.model.access import Principal
 from swarmlet.model.backups import Backup
 from swarmlet.model.gated_volumes import is_gated
 from swarmlet.model.ids import NodeId
-from swarmlet.model.volumes import CopyReport, OperationKind, Volume, VolumeClass, VolumeOperation
+from swarmlet.model.volumes import CopyReport, CopyRole, OperationKind, Volume, VolumeClass, VolumeOperation
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 HIDDEN_USER = "(another stack)"

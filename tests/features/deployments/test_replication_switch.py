@@ -24,14 +24,20 @@ TWO_COPIES = VolumeOptions(replicas=2)
 class ConvertingReleases(StatefulReleases):
     """A cluster that also converts volumes, and remembers every new task."""
 
-    started: dict[TaskId, Task] = field(default_factory=dict)
+    started: dict[tuple[TaskId, int], Task] = field(default_factory=dict)
+
+    converts_at: float = 0.0
 
     def run(self, rounds: int = 40) -> None:
         for _ in range(rounds):
-            earlier_ids = set(self.state.tasks)
+            earlier = self._map_starts()
             super().run(1)
-            self.started |= {id_: stored.value for id_, stored in self.state.tasks.items() if id_ not in earlier_ids}
-            self.maintain()
+            self.started |= {start: task for start, task in self._map_starts().items() if start not in earlier}
+            if self.now >= self.converts_at:
+                self.maintain()
+
+    def _map_starts(self) -> dict[tuple[TaskId, int], Task]:
+        return {(id_, stored.value.resumptions): stored.value for id_, stored in self.state.tasks.items()}
 
     def maintain(self) -> None:
         decisions = Decisions()
@@ -64,6 +70,7 @@ def test_each_service_restarts_once(takes_snapshot: bool) -> None:
     cluster = ConvertingReleases.of("n1")
     cluster.release(*build_shop(is_replicated=False))
     cluster.started.clear()
+    cluster.converts_at = cluster.now + 12  # a rollout would be over by then
 
     cluster.release(*build_shop(is_replicated=True), takes_snapshot=takes_snapshot)
 
