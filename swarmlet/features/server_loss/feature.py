@@ -15,4 +15,4 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[routes])
 
 
-SERVER_LOSS = Feature(_load, public=("client", "endpoints", "impact", "schema", "views"))
+SERVER_LOSS = Feature(_load, public=("client", "impact", "schema", "views"))

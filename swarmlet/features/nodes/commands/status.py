@@ -1,16 +1,24 @@
 """`swarmlet status`: summarize the cluster's health."""
 
 import typer
+from pydantic import Field
 
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import print_if_machine_readable, print_text
 from swarmlet.features.nodes.endpoints import GET_STATUS
-from swarmlet.features.nodes.schema.cluster import StatusReport
+from swarmlet.features.nodes.schema.cluster import StatusView
 from swarmlet.features.server_loss.client import fetch_losses
+from swarmlet.features.server_loss.schema import StackLossView
 
 LOSSES_SHOWN_MAX = 5
 
 app = typer.Typer()
+
+
+class StatusReport(StatusView):
+    """The result of `swarmlet status`."""
+
+    server_losses: list[StackLossView] = Field(default_factory=list)
 
 
 @app.command()

@@ -6,7 +6,6 @@ from pydantic import Field
 
 from swarmlet.api.schema import ApiModel, LossReport, RaftRole, RequestModel
 from swarmlet.api.schema.nodes import TaintView
-from swarmlet.features.server_loss.schema import StackLossView
 from swarmlet.model.warnings import WarningText
 
 
@@ -41,12 +40,6 @@ class StatusView(ApiModel):
     """What the rolling reboot is doing, if one is in progress."""
     problems: list[str]
     """The current problems of this node and the cluster, one line each."""
-
-
-class StatusReport(StatusView):
-    """The result of `swarmlet status`."""
-
-    server_losses: list[StackLossView] = Field(default_factory=list)
 
 
 EVENTS_TYPE = "text/event-stream"
