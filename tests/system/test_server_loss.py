@@ -15,16 +15,17 @@ import pytest
 from lab import image
 from lab.cluster import Agent, ApiFailure, Cluster, NotYet, eventually
 from lab.volumes import Volume, boot, volume_cluster
+from lab.workers import DEADLINE_FACTOR
 from lab.workspace import run
 from swarmlet.features.server_loss.prediction import DETECTION_S
 from tests.system.databases import Stack, host_of, image_store, only_on, output
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(2400)]
 
-WITHIN_S = 240.0
+WITHIN_S = 100.0
 WATCHED_S = 75.0
 """A stack that is still down this long after a cut has missed any failover."""
-START_S_MAX = 30.0
+START_S_MAX = 20.0 * DEADLINE_FACTOR
 PLAIN, WITH_VOLUME = "localhost/numbers:plain", "localhost/numbers:volume"
 PAGE = """#!/bin/sh
 [ "$REQUEST_METHOD" = POST ] && echo >"/data/$QUERY_STRING"
@@ -145,6 +146,8 @@ def cut_and_compare(lab: Cluster, sites: list[Site], victim: Agent) -> set[tuple
         for site in sites:
             site.first_responses.clear()
         eventually("the cluster has had its time", lambda: time.monotonic() > cut_at + WATCHED_S, 2 * WATCHED_S, 1)
+        recovering = [site for site in sites if predictions.get(site.name, {}).get("outage") == "temporary"]
+        eventually("the replacements respond", lambda: all(site.first_responses for site in recovering), 20, 1)
 
     outages = set()
     for site in sites:

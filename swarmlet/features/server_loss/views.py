@@ -21,7 +21,7 @@ from swarmlet.workloads.controllers.volumes.data_nodes import is_available, node
 
 VOTERS_MIN = 3
 _NEXT_STEPS = {
-    Weakness.ONE_SERVER: "To avoid that, run replicas of {subject} on two servers.",
+    Weakness.ONE_SERVER: "To keep {subject} up, run its replicas on two servers.",
     Weakness.REPLICA_BEHIND: "No replica is in sync yet. See 'swarmlet volume inspect {subject}'.",
     Weakness.MAX_LAG: "Raise 'max_lag' of volume {subject}, which is too short for a failover.",
     Weakness.NO_LEASE: "Deploy the stack of {subject} again, so that its task gets a lease.",

@@ -84,7 +84,7 @@ def test_replica_on_a_silent_server_does_not_count() -> None:
 def test_tasks_without_data_are_replaced() -> None:
     assert predict(deployed(a_service(replicas=3))).line == (
         "If n2 is lost, web.app is down for about 10 s plus the time to start. No data is lost. "
-        "To avoid that, run replicas of web.app on two servers."
+        "To keep web.app up, run its replicas on two servers."
     )
 
 
