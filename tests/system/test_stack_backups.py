@@ -109,7 +109,8 @@ def test_a_stack_without_any_backup_configuration_survives_the_loss_of_its_node(
         view = wait_for_backup(survivors[0])
         assert (view["state"], view["schedule"], view["last_test"]["error"]) == ("ok", "@hourly", "")
         assert view["sets"][-1]["backups"]["shop_data"]["nodes"] != [victim.name]
-        assert "backup" not in survivors[0].cli("status").stdout
+        (line,) = (line for line in survivors[0].cli("status").stdout.splitlines() if "backup" in line)
+        assert line.startswith("outlook") and "the writes since the last backup" in line
         content = shop.shell("app", "busybox md5sum /data/id")
 
         victim.lose_host()

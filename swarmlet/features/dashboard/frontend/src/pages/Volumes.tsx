@@ -127,7 +127,10 @@ export function VolumePage({ id }: { id: string }) {
                   linkColumn("Node", "nodes", (copy) => copy.node),
                   badgeColumn("Role", (copy) => copy.role),
                   { title: "Lag", value: (copy) => (copy.role === "replica" ? lagOf(copy) : null) },
-                  { title: "In sync", value: ({ is_in_sync }) => (is_in_sync === null ? null : is_in_sync ? "yes" : "no") },
+                  {
+                    title: "In sync",
+                    value: ({ is_in_sync }) => (is_in_sync === null ? null : is_in_sync ? "yes" : "no"),
+                  },
                   { title: "Size", cell: (copy) => formatBytes(copy.used_bytes) },
                   { title: "Free space", cell: (copy) => formatBytes(copy.free_bytes) },
                   {
