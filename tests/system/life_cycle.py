@@ -53,24 +53,16 @@ class Application:
     def list_notes(self) -> list[str]:
         return self.run(self.list_command)
 
-    def check_replica(self, own_file: str = "") -> None:
-        """Check that the service continues with its data on the node of the replica.
-
-        `own_file` is a file that its entry point writes outside the volume. Only that may need `--force`.
-        """
+    def check_replica(self) -> None:
+        """Check that the service continues with its data on the node of the replica."""
         volume = self.stack.volume()
         self.add("replicated")
         notes = self.list_notes()
         volume.wait_until_replicated()
         volume.wait_until_settled(replicas=1)
         (replica,) = volume.replicas()
-        move = ["volume", "move", volume.name, replica.name, "--yes"]
-        if own_file:
-            refusal = output(self.stack.cli(*move, check=False))
-            assert "loses 1 file outside volumes" in refusal and own_file in refusal
-            move.append("--force")
 
-        self.stack.cli(*move)
+        self.stack.cli("volume", "move", volume.name, replica.name, "--yes")
 
         assert volume.primary() is replica
         assert self.list_notes() == notes
@@ -86,6 +78,7 @@ class Application:
         assert (backup["method"], view["state"], view["last_test"]["has_started_services"]) == (method, "ok", True)
         self.add("late")
         self.stack.cli("restore", "--volume", name, "--from", "latest", "--yes")
+        assert self.stack.cluster.agents[0].get(f"/v1/services/{self.stack.name}.app")["ready"] == 1
         assert self.list_notes() == notes
 
     def check_update(self, *risks: str, **changes: Any) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
+from swarmlet.node.account_files import list_declared_ids
 from swarmlet.node.container_files import WritableLayer
 from swarmlet.node.runtime.cgroups import UNIFIED, CgroupReader
 from swarmlet.node.runtime.image_source import ImageProvider
@@ -49,6 +50,7 @@ from swarmlet.node.runtime.interface import (
     OnAddress,
     Pause,
     PeerLog,
+    ProgramUnrunnable,
     RunDiagnostics,
     RuntimeUnavailable,
     devices_from_labels,
@@ -341,7 +343,7 @@ class PodmanRuntime:
                 return await self._create_once(payload, spec, network)
             except EngineRefused as refused:
                 missing_mount = host_paths.find_missing_mount(spec.template.mounts, str(refused))
-                if missing_mount is not None and substitutes.has_substitute(missing_mount):
+                if missing_mount is not None and missing_mount.has_substitute:
                     payload = await self._substitute_source(payload, missing_mount)
                 elif missing_mount is not None and missing_mount.may_create_source_directory:
                     await asyncio.to_thread(host_paths.create_mount_source, missing_mount)
@@ -390,8 +392,8 @@ class PodmanRuntime:
             with suppress(ContainerFailed):  # the refusal says more than a failure to examine it
                 await self._container_repairer.check_after_refusal(container_id)
             if failure := parse_exec_failure(str(refused)):
-                _exit_code, reason = failure
-                raise ContainerFailed(reason) from None
+                exit_code, reason = failure
+                raise ProgramUnrunnable(reason, exit_code) from None
             raise
 
     async def _start(
@@ -507,7 +509,14 @@ class PodmanRuntime:
         inspected = await self._engine.inspect_container(container_id)
         directory = Path(inspected.upper_dir) if inspected.upper_dir else None
         mount_targets = {*ENGINE_FILES, *(mount.destination for mount in inspected.mounts)}
-        return WritableLayer(directory, mount_targets, inspected.labels[SERVICE_LABEL], inspected.labels[TASK_LABEL])
+        return WritableLayer(
+            directory,
+            mount_targets,
+            service=inspected.labels[SERVICE_LABEL],
+            task=inspected.labels[TASK_LABEL],
+            image_directories=[Path(path) for path in inspected.lower_dirs.split(":") if path],
+            declared_ids=list_declared_ids(inspected.user, inspected.environment),
+        )
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill and remove a container, and its pod if that becomes empty."""
