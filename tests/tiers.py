@@ -103,6 +103,7 @@ AREAS = {
     "pools": "node_pools pools",
     "scanning": "scanning",
     "secrets": "sealed_backups secrets worker_disk",
+    "server_loss": "server_loss",
     "sessions": "sessions",
     "stacks": "applications benchmarks ci_examples message_queue observation plan project_commands rollouts",
     "templates": "templates",
