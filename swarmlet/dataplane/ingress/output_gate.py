@@ -19,8 +19,8 @@ from swarmlet._util.task_scope import TaskScope
 from swarmlet._util.waiting import wait_for_event
 from swarmlet.dataplane.ingress.heads import Fields, ResponseHead
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
+from swarmlet.dataplane.ingress.rules import GatedVolume
 from swarmlet.dataplane.protocol import confirmations
-from swarmlet.dataplane.protocol.confirmations import GatedVolume
 from swarmlet.dataplane.protocol.messages import read_messages, write_message
 from swarmlet.model.ids import NodeId
 

@@ -6,7 +6,6 @@ last, with a default that preserves the previous behavior (`table.trim_default_f
 
 from typing import NamedTuple
 
-from swarmlet.dataplane.protocol.confirmations import GatedVolume
 from swarmlet.model.ids import HIDDEN_PATH, ServiceId, stack_of
 
 ANY_HOST = "*"
@@ -46,6 +45,14 @@ class TaskTls(NamedTuple):
     ca_pem: str = ""
     server_name: str = ""
     skips_verification: bool = False
+
+
+class GatedVolume(NamedTuple):
+    """A volume at the epoch in which a request has begun."""
+
+    name: str
+    id: str
+    epoch: int
 
 
 class Rule(NamedTuple):

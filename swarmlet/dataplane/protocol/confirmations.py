@@ -7,25 +7,16 @@ abstract, because the two share no directory. Any user can reach such a socket, 
 import asyncio
 import socket
 import struct
-from typing import NamedTuple
 
 from swarmlet.model.ids import NodeId
 
 QUERY = "confirm"
-"""The kind of the message with the volumes (`GatedVolume`), and the age of the oldest request in seconds."""
+"""The kind of the message with the volumes (`rules.GatedVolume`), and the age of the oldest request in seconds."""
 RESULT = "confirmed"
 """The kind of the reply. It has the reason why the writes are not confirmed, or an empty text."""
 TIMEOUT_S = 30.0
 PEER_CREDENTIALS = struct.Struct("3i")
 """Linux's `struct ucred`: process id, user id and group id."""
-
-
-class GatedVolume(NamedTuple):
-    """A volume at the epoch in which a request has begun."""
-
-    name: str
-    id: str
-    epoch: int
 
 
 def name_socket(node: NodeId) -> str:

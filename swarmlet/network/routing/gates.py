@@ -1,7 +1,6 @@
 """Adds to each ingress rule the volumes for which its responses are held. Pure."""
 
-from swarmlet.dataplane.ingress.rules import Rule
-from swarmlet.dataplane.protocol.confirmations import GatedVolume
+from swarmlet.dataplane.ingress.rules import GatedVolume, Rule
 from swarmlet.model.gated_volumes import map_gated_volumes
 from swarmlet.model.state import ClusterState
 

@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 
 from swarmlet.dataplane.ingress import output_gate
+from swarmlet.dataplane.ingress.rules import GatedVolume
 from swarmlet.dataplane.protocol import confirmations
-from swarmlet.dataplane.protocol.confirmations import GatedVolume
 from swarmlet.dataplane.protocol.messages import read_messages, write_message
 from tests.dataplane.ingress.ingress_builders import HOST, OK, a_request, a_rule, a_server, a_service, an_ingress
 
