@@ -81,6 +81,7 @@ class ReceiverKind(StrEnum):
 
     WEBHOOK = "webhook"
     APPRISE = "apprise"
+    HEARTBEAT = "heartbeat"
 
 
 class ReceiverAddress(FrozenModel):
@@ -160,6 +161,11 @@ class AlertReceiver(StoredModel, key=RECEIVERS + "{name}"):
     """An encrypted `ReceiverAddress`."""
     only_critical: bool = False
     send_resolved: bool = False
+
+    @property
+    def is_heartbeat(self) -> bool:
+        """Whether it is called while the cluster is well. It then gets no notifications, which would count as calls."""
+        return self.kind is ReceiverKind.HEARTBEAT
 
 
 class AlertDelivery(FrozenModel):

@@ -1,6 +1,7 @@
 """Three real agents keep the activity feed and notify a webhook, through failures of receivers and leaders."""
 
 import json
+import time
 from contextlib import closing
 
 import pytest
@@ -128,3 +129,36 @@ def test_incident_is_sent_once_despite_receiver_failure_and_leader_change() -> N
         for agent in lab.agents:
             written = [agent.log_file, *agent.data_directory.glob("r*"), *agent.data_directory.glob("audit/*")]
             assert not [path for path in written if path.is_file() and PATH.encode() in path.read_bytes()]
+
+
+@pytest.mark.full
+def test_heartbeat_stops_with_a_critical_incident_and_without_a_quorum() -> None:
+    with cluster(3, "process") as lab, closing(Webhook(lab)) as monitor, closing(Webhook(lab)) as pager:
+        lab.start()
+        leader = lab.leader()
+        first, second = (agent for agent in lab.agents if agent is not leader)
+        pager.subscribe(only_critical=True)
+        assert "nobody is told if all servers fail" in leader.cli("doctor", "cluster", check=False).stdout
+
+        def set_heartbeat() -> None:
+            leader.cli("alert", "receiver", "set", "pulse", "heartbeat", monitor.address["url"], "--plaintext")
+
+        set_heartbeat()
+        eventually("the call is repeated", lambda: len(monitor.gets) == 2, WITHIN_S)
+        assert monitor.gets[1].at - monitor.gets[0].at < 60
+        assert "nobody is told" not in leader.cli("doctor", "cluster", check=False).stdout
+
+        first.lose_host()
+        eventually("the loss is an incident", lambda: pager.of("node-lost"), WITHIN_S)
+        set_heartbeat()  # which makes a call due at once
+        silenced_at = time.monotonic()
+        assert len(monitor.gets) == 2
+        for rule in ("node-lost", "quorum-at-risk"):
+            leader.cli("alert", "silence", "add", "--rule", rule, "--for", "1h")
+        eventually("the calls resume", lambda: monitor.gets[-1].at > silenced_at, WITHIN_S)
+
+        second.lose_host()
+        call_count = len(monitor.gets)
+        eventually("a call is overdue", lambda: time.monotonic() - monitor.gets[-1].at > 60, WITHIN_S)
+        assert len(monitor.gets) == call_count
+        assert pager.of("quorum-lost")

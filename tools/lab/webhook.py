@@ -25,7 +25,10 @@ class Webhook:
     def __init__(self, lab: Cluster | None = None, heard: Callable[[WebhookRequest], object] = lambda _: None) -> None:
         """Listen on an address that the cluster's hosts can reach. `heard` is called before each response."""
         self.posts: list[WebhookRequest] = []
+        self.gets: list[WebhookRequest] = []
         self.status = 200
+        self.reply = b"OK"
+        """The body of the response to a GET."""
         self._cluster, own = lab, self
 
         class Handler(BaseHTTPRequestHandler):
@@ -37,6 +40,12 @@ class Webhook:
                 self.send_header("Location", "/elsewhere")
                 self.send_header("Content-Length", "0")
                 self.end_headers()
+
+            def do_GET(self) -> None:
+                own.gets.append(WebhookRequest(time.monotonic(), self.path, dict(self.headers), {}))
+                self.send_response(own.status)
+                self.end_headers()
+                self.wfile.write(own.reply)
 
             def log_message(self, *_: object) -> None:
                 return

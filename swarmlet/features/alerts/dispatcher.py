@@ -69,8 +69,12 @@ class AlertDispatcher:
         self._tracker = IncidentTracker()
         self._schedule = NotificationSchedule()
 
-    async def process_conditions(self, conditions: Collection[AlertCondition], unix_now: float) -> None:
-        """Update the incidents from the conditions, and start the due deliveries. Raises `SwarmletError`."""
+    async def process_conditions(self, conditions: Collection[AlertCondition], unix_now: float) -> list[Incident]:
+        """Update the incidents from the conditions, and start the due deliveries. Raises `SwarmletError`.
+
+        Returns:
+            The incidents that have become due, whether or not they were stored.
+        """
         # Write through the current term's store, which stops writing when this node's leadership ends.
         store = self._term_store
         before = {incident.id: incident for incident in self._store.all()}
@@ -101,6 +105,7 @@ class AlertDispatcher:
             if running_count < CONCURRENT_SENDS_MAX:
                 self._deliveries_in_flight.add(delivery)
                 self._start_sender(self._deliver(attempt, incidents[attempt.incident]))
+        return changes.opened
 
     async def _add_diagnosis(self, incident: Incident) -> Incident:
         """Return the incident with its likely cause (`verdict`), or unchanged if there is no diagnosis in time."""

@@ -1,6 +1,7 @@
 """Evaluates the alert rules: all of them on the leader, and `quorum-lost` on a voter that has no leader."""
 
 from collections.abc import Callable
+from functools import partial
 from math import inf
 
 from swarmlet._util.task_scope import TaskScope
@@ -27,6 +28,7 @@ from swarmlet.features.alerts.core.volume_rules import evaluate_volume_rules
 from swarmlet.features.alerts.core.vulnerability_rules import check_new_vulnerabilities
 from swarmlet.features.alerts.deploy_results import DeployResultSender
 from swarmlet.features.alerts.dispatcher import AlertDispatcher, VerdictProvider
+from swarmlet.features.alerts.heartbeat import HeartbeatSender
 from swarmlet.features.alerts.incident_store import MemoryIncidentStore, RaftIncidentStore
 from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.state import ClusterState
@@ -70,6 +72,8 @@ class AlertEvaluator:
         self._membership = membership
         self._clocks = clocks
         self._state = state
+        self._vault = vault
+        self._outbound = outbound
         self.agent_grace_s = agent_grace_s
         self.senders = TaskScope("alert deliveries")
         """The tasks that send notifications. They keep running when this node stops being the leader.
@@ -115,19 +119,20 @@ class AlertEvaluator:
 
     def _begin_term(self, term: Term) -> Step:
         self._leader_dispatcher.begin_term(RaftIncidentStore(self._consensus, term))
-        return self._evaluate_rules
+        return partial(self._evaluate_rules, HeartbeatSender(term, self._consensus, self._vault, self._outbound))
 
-    async def _evaluate_rules(self) -> StepResult:
-        """Run one pass on the leader: send deploy results, evaluate all rules, and update the incidents."""
+    async def _evaluate_rules(self, heartbeats: HeartbeatSender) -> StepResult:
+        """Run one pass on the leader: send deploy results, evaluate all rules, update incidents, send heartbeats."""
         context = self._build_context()
         self._deploy_results.start_due(context.now)
         conditions: list[AlertCondition] = []
         for rule in RULES:
             conditions.extend(hold_expected_conditions(context, rule(context)))
-        await self._leader_dispatcher.process_conditions(conditions, context.now)
+        opened = await self._leader_dispatcher.process_conditions(conditions, context.now)
+        heartbeats.start_due(conditions, opened)
         # Conditions and open incidents have running timers, so they need another evaluation even if nothing changes.
         has_timers = conditions or any(incident.resolved_at is None for incident in self._raft_incidents.all())
-        return StepResult(wake_at=context.now + INTERVAL_S if has_timers else inf)
+        return StepResult(wake_at=context.now + INTERVAL_S if has_timers else inf, problems=heartbeats.list_problems())
 
     def problems(self) -> list[str]:
         """Return a message for each receiver that notifications fail to reach."""

@@ -87,7 +87,8 @@ async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
         data_key_transaction, encrypt = call.agent.vault.prepare_encryption(state)
         fields: dict[str, Any] = dict(request, address=encrypt(encode(address)))
         receiver = AlertReceiver(name=name, kind=address.kind, server=address.server, **fields)
-        change = transaction.build_write(receiver, receivers.get(name), f"alerts go to {name} at {address.server}")
+        reason = f"{'heartbeats' if receiver.is_heartbeat else 'alerts'} go to {name} at {address.server}"
+        change = transaction.build_write(receiver, receivers.get(name), reason)
         delivery_resets = _clear_failed_deliveries(state, name)
         return reduce(Transaction.merge, delivery_resets, change.merge(data_key_transaction))
 
@@ -114,7 +115,7 @@ def _clear_failed_deliveries(state: ClusterState, receiver: str) -> list[Transac
 async def remove_receiver(call: Call) -> WriteReply:
     """Remove an alert receiver."""
     name = call.path["receiver"]
-    text = f"The receiver {name} is removed with its credentials, and gets no more alerts."
+    text = f"The receiver {name} is removed with its credentials, and gets no more alerts or heartbeats."
     loss = Loss(kind=LossKind.SETTING, subject=name, text=text)
     return await call.commit_losing(
         loss, lambda state: _get_or_refuse(state, RECEIVERS, name).build_delete(f"remove the receiver {name}")

@@ -1,9 +1,11 @@
 """Models for alerts, receivers and silences. Responses never contain a receiver's URL or password."""
 
-from pydantic import Field
+from typing import Self
+
+from pydantic import Field, model_validator
 
 from swarmlet.api.schema import ApiModel, RequestModel
-from swarmlet.model.alerts import AlertRule, ReceiverAddress
+from swarmlet.model.alerts import AlertRule, ReceiverAddress, ReceiverKind
 
 SILENCE_S_MAX = 366 * 86_400
 
@@ -34,6 +36,12 @@ class ReceiverRequest(RequestModel):
     address: ReceiverAddress
     only_critical: bool = False
     send_resolved: bool = False
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.address.kind is ReceiverKind.HEARTBEAT and (self.only_critical or self.send_resolved):
+            raise ValueError("a heartbeat gets no notifications: leave out --only-critical and --send-resolved")
+        return self
 
 
 class ReceiverView(ApiModel):

@@ -1,4 +1,4 @@
-"""Sends one notification to one receiver by webhook or apprise.
+"""Sends one notification to one receiver by webhook or apprise, or calls a heartbeat's URL.
 
 Error messages never quote a URL or a server's response, because they are stored and viewers can read them.
 """
@@ -47,6 +47,11 @@ APPRISE_TYPE_BY_LABEL = {
     SUCCEEDED: "success",
 }
 """The notification type of apprise for each label."""
+IGNORED_HEARTBEATS = {
+    b"OK (not found)": "the server knows no check with this URL",
+    b"OK (rate limited)": "the server has ignored the call because of its rate limit",
+}
+"""healthchecks.io sends these bodies with status 200."""
 _APPRISE_LOCKS: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 """One lock per receiver URL, so that a burst of alerts runs only one apprise process per receiver at a time."""
 
@@ -118,11 +123,15 @@ async def notify_receiver(
     outbound: OutboundRules, vault: Vault, state: ClusterState, receiver: AlertReceiver, notification: AlertNotification
 ) -> None:
     """Decrypt a receiver's address and send it a notification. Raises `NotificationNotDelivered`."""
+    await send_notification(outbound, decrypt_address(vault, state, receiver), notification)
+
+
+def decrypt_address(vault: Vault, state: ClusterState, receiver: AlertReceiver) -> ReceiverAddress:
+    """Return a receiver's address. Raises `NotificationNotDelivered`."""
     try:
-        address = decode(ReceiverAddress, vault.decrypt(state, receiver.address))
+        return decode(ReceiverAddress, vault.decrypt(state, receiver.address))
     except SecretUndecryptable as error:
         raise NotificationNotDelivered(f"{error}: set the receiver again") from None
-    await send_notification(outbound, address, notification)
 
 
 async def send_notification(outbound: OutboundRules, address: ReceiverAddress, notification: AlertNotification) -> None:
@@ -133,6 +142,15 @@ async def send_notification(outbound: OutboundRules, address: ReceiverAddress, n
             await _post_webhook(outbound, address, notification.id, payload)
         case ReceiverKind.APPRISE:
             await _run_apprise(outbound, address, notification)
+        case ReceiverKind.HEARTBEAT:  # only a test gets here
+            await call_heartbeat(outbound, address)
+
+
+async def call_heartbeat(outbound: OutboundRules, address: ReceiverAddress) -> None:
+    """Send a GET, which healthchecks.io and Uptime Kuma both accept. Raises `NotificationNotDelivered`."""
+    body = await _request(outbound, address, None, {})
+    if problem := IGNORED_HEARTBEATS.get(body.strip()):
+        raise NotificationNotDelivered(problem)
 
 
 async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, notification: AlertNotification) -> None:
@@ -179,19 +197,26 @@ def _choose_protocol(address: ReceiverAddress) -> str:
 
 
 async def _post_webhook(outbound: OutboundRules, address: ReceiverAddress, id_: str, document: object) -> None:
-    """POST a JSON document to a webhook, with basic or bearer authentication if the receiver has a password."""
-    headers = {"Content-Type": "application/json", "Idempotency-Key": id_}
+    """POST a JSON document to a webhook."""
+    content = json.dumps(document, ensure_ascii=False).encode()
+    await _request(outbound, address, content, {"Content-Type": "application/json", "Idempotency-Key": id_})
+
+
+async def _request(
+    outbound: OutboundRules, address: ReceiverAddress, content: bytes | None, headers: dict[str, str]
+) -> bytes:
+    """Send a request, with basic or bearer authentication if the receiver has a password. Return the reply's body."""
     if address.user:
         headers["Authorization"] = "Basic " + b64encode(f"{address.user}:{address.password}".encode()).decode()
     elif address.password:
         headers["Authorization"] = f"Bearer {address.password}"
-    content = json.dumps(document, ensure_ascii=False).encode()
     try:
-        status, _ = await fetch(outbound, address.url, address.ca, content, headers, or_plain=address.plaintext)
+        status, body = await fetch(outbound, address.url, address.ca, content, headers, or_plain=address.plaintext)
     except RequestFailed as error:
         raise NotificationNotDelivered(error.cause) from None
     if not 200 <= status < 300:
         raise NotificationNotDelivered(f"the server responded with status {status}")
+    return body
 
 
 def _describe_error(error: OSError) -> str:

@@ -151,6 +151,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "HostPorts.bound_addresses": VersionedFeature(4, "shared port numbers", instead=DowngradeAction.DEFAULT),
     "ScannerState.version_note": VersionedFeature(4, "notes on grype", instead=DowngradeAction.DEFAULT),
     "RepositoryWatch.channels": VersionedFeature(4, "pre-releases", instead=DowngradeAction.DEFAULT),
+    "ReceiverKind.heartbeat": VersionedFeature(5, "a heartbeat"),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 

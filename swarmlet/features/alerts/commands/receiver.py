@@ -14,10 +14,10 @@ from swarmlet.cli.losses import Destruction, destroy
 from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import print_result
 from swarmlet.features.alerts.endpoints import LIST_RECEIVERS, REMOVE_RECEIVER, SET_RECEIVER, TEST_RECEIVER
-from swarmlet.features.alerts.schema import ReceiverRequest
+from swarmlet.features.alerts.schema import ReceiverRequest, ReceiverView
 from swarmlet.model.alerts import ReceiverAddress, ReceiverKind
 
-app = typer.Typer(name="receiver", no_args_is_help=True, help="Manage receivers: chats, webhooks, ntfy and email.")
+app = typer.Typer(name="receiver", no_args_is_help=True, help="Manage receivers: chats, email, webhooks, heartbeats.")
 ReceiverArgument = Annotated[
     str,
     typer.Argument(
@@ -34,10 +34,14 @@ def list_receivers() -> None:
         connect().call(LIST_RECEIVERS),
         "name kind server notifies",
         empty="nobody is notified of alerts and deploys: add a receiver with 'swarmlet alert receiver set'",
-        notifies=lambda receiver: (
-            ("critical" if receiver.only_critical else "all") + (", resolved" if receiver.send_resolved else "")
-        ),
+        notifies=_format_notifications,
     )
+
+
+def _format_notifications(receiver: ReceiverView) -> str:
+    if receiver.kind == ReceiverKind.HEARTBEAT:
+        return "every minute while all is well"
+    return ("critical" if receiver.only_critical else "all") + (", resolved" if receiver.send_resolved else "")
 
 
 @app.command("set")
@@ -46,13 +50,16 @@ def set_receiver(
     kind: Annotated[
         str,
         typer.Argument(
-            help="webhook, or apprise for chats, ntfy and email.", autocompletion=lambda: list(ReceiverKind)
+            help="webhook; apprise for chats, ntfy and email; or heartbeat for a monitor such as healthchecks.io, "
+            "which is called every minute while the cluster has a quorum and no critical incident.",
+            autocompletion=lambda: list(ReceiverKind),
         ),
     ],
     url: Annotated[
         str,
         typer.Argument(
-            help="For a webhook, https://HOST/PATH. For apprise, a Slack or Discord webhook, https://ntfy.sh/TOPIC, "
+            help="For a webhook or a heartbeat, https://HOST/PATH. "
+            "For apprise, a Slack or Discord webhook, https://ntfy.sh/TOPIC, "
             "or a URL such as tgram://TOKEN/CHAT or mailtos://USER:PASSWORD@HOST?from=SENDER&to=RECIPIENT. "
             "Use - to read it from standard input."
         ),
@@ -82,9 +89,10 @@ def set_receiver(
     }
     with translate_validation_errors():
         address = ReceiverAddress.model_validate(fields)
-    request = ReceiverRequest(address=address, only_critical=only_critical, send_resolved=send_resolved)
+        request = ReceiverRequest(address=address, only_critical=only_critical, send_resolved=send_resolved)
     reply = connect().call(SET_RECEIVER, name, body=request)
-    print_result(reply, f"alerts go to {name} at {address.server}: try it with 'swarmlet alert receiver test {name}'")
+    sent = "heartbeats" if address.kind is ReceiverKind.HEARTBEAT else "alerts"
+    print_result(reply, f"{sent} go to {name} at {address.server}: try it with 'swarmlet alert receiver test {name}'")
 
 
 @app.command("test")

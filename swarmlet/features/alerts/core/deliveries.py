@@ -71,6 +71,8 @@ class NotificationSchedule:
 
 def _next_attempt(incident: Incident, receiver: AlertReceiver, is_active: bool) -> tuple[AlertDelivery, float] | None:
     """Return the next delivery attempt and the delay before it, or None if none is needed."""
+    if receiver.is_heartbeat:
+        return None
     last = incident.deliveries.get(receiver.name)
     # The receiver has not been notified of this incident yet.
     if last is None:
@@ -92,7 +94,8 @@ def _next_attempt(incident: Incident, receiver: AlertReceiver, is_active: bool) 
 
 def find_unsent_results(state: ClusterState, unix_now: float) -> dict[str, Activity]:
     """Return the oldest recent deploy result that each receiver lacks. A new receiver gets no earlier results."""
-    receivers = [stored for stored in state.tables[RECEIVERS].objects.values() if not stored.value.only_critical]
+    notified = [stored for stored in state.tables[RECEIVERS].objects.values() if not stored.value.is_heartbeat]
+    receivers = [stored for stored in notified if not stored.value.only_critical]
     if not receivers:
         return {}
 

@@ -16,6 +16,7 @@ from swarmlet.features.machines.doctor.cluster.probes import send_token
 from swarmlet.features.machines.schema.doctor import CheckResultView, ProbeReply, ProbeRequest
 from swarmlet.features.nodes.schema.cluster import VoterView
 from swarmlet.features.nodes.views import voters_view
+from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.observed import Liveness
@@ -63,6 +64,7 @@ async def _collect_cluster_facts(agent: AgentContext) -> ExaminedCluster:
         # The remaining lifetime of a certificate that has reached the age at which it causes a warning.
         certificate_alarm_s=CERTIFICATE_LIFETIME_S - ALARM_AFTER_S,
         certificate_problems=tuple(list_certificate_problems(snapshot.state, snapshot.now)),
+        has_heartbeat=any(stored.value.is_heartbeat for stored in snapshot.state.tables[RECEIVERS].objects.values()),
     )
 
 

@@ -30,7 +30,7 @@ routes = Routes()
 
 @routes.handle(endpoints.CHECK_HEALTH)
 async def healthz(call: Call) -> web.Response:
-    """Return 200 while this agent is running. The body names the leader, if one is known."""
+    """Return 200 while this agent is running, even without a quorum. The body names the leader, if one is known."""
     leader = call.agent.consensus.leader_id
     return web.json_response({"status": "ok", "leader": leader})
 

@@ -59,7 +59,7 @@ def cluster(names: str = "abc", leader: str | None = "a", ingress: tuple[str, ..
         "survey": NodeProbeResult(0.0, links=dict.fromkeys(names, ConnectivityResult())),
     }
     nodes = tuple(ExaminedNode(name, name, **good | changed.get(name, {})) for name in names)
-    return check_cluster(ExaminedCluster(nodes, leader, 10 * DAY_S, ingress))
+    return check_cluster(ExaminedCluster(nodes, leader, 10 * DAY_S, ingress, has_heartbeat=True))
 
 
 def surveyed(ahead_s: float | None = 0.0, **found: Any) -> dict[str, NodeProbeResult]:
@@ -84,6 +84,7 @@ FINE = {
 }
 LIAR = {"votes": False, **surveyed(99.0)}
 FLAWED = {
+    "note: nobody is told if all servers fail": check_cluster(ExaminedCluster((), "a", 0))[-2:],
     "warning: rsync is missing": volumes(missing_programs=("rsync",)),
     "note: restic is missing": volumes(missing_programs=("restic",)),
     "failure: no helper listens in /v": volumes(lacks_helper=True),

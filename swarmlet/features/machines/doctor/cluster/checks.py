@@ -16,6 +16,11 @@ NAMES_MAX = 5
 """The most node names in one message."""
 PROBLEMS_MAX = 5
 """The most problems that are reported per node."""
+NO_HEARTBEAT = CheckProblem(
+    "note",
+    "nobody is told if all servers fail",
+    "let an outside monitor expect a call every minute: `swarmlet alert receiver set NAME heartbeat URL`",
+)
 
 
 def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
@@ -37,6 +42,7 @@ def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
         ),
         *build_check_results("clocks", _check_clocks(alive), f"none is more than {CLOCK_WARNING_S:g} s off"),
         *build_check_results("certificates", _check_certificates(cluster), "none expires soon"),
+        *build_check_results("heartbeat", [] if cluster.has_heartbeat else [NO_HEARTBEAT], "a receiver is set"),
         *build_check_results(
             "links", _check_links(alive), f"TCP and UDP work in all {tested_link_count} tested directions"
         ),

@@ -38,3 +38,4 @@ class ExaminedCluster(Struct, frozen=True):
     """A node certificate with less remaining validity is overdue for renewal."""
     certificate_problems: tuple[str, ...] = ()
     """Problems with ingress certificates."""
+    has_heartbeat: bool = False

@@ -72,11 +72,12 @@ export const addReceiver: Action = {
       options: [
         ["apprise", "ntfy, email, Slack, Telegram and others: an Apprise URL"],
         ["webhook", "Webhook: https://HOST/PATH"],
+        ["heartbeat", "Heartbeat: a URL of healthchecks.io or Uptime Kuma, called every minute while all is well"],
       ],
     },
     { label: "URL", placeholder: "https://ntfy.sh/TOPIC" },
     { label: "Password or token", kind: "password", isOptional: true, isShown: (_name, kind) => kind !== "apprise" },
-    { label: "Only critical alerts", kind: "checkbox" },
+    { label: "Only critical alerts", kind: "checkbox", isShown: (_name, kind) => kind !== "heartbeat" },
   ],
   async verify(name) {
     const { items } = await request<{ items: api.ReceiverView[] }>("GET", "/v1/receivers");
@@ -91,10 +92,10 @@ export const addReceiver: Action = {
         url,
         ...(kind !== "apprise" && { password }),
       },
-      only_critical: !!onlyCritical,
+      only_critical: !!onlyCritical && kind !== "heartbeat",
     },
     command:
-      `swarmlet alert receiver set ${quote(name || "NAME")} ${kind} URL` + (onlyCritical ? " --only-critical" : ""),
+      `swarmlet alert receiver set ${quote(name || "NAME")} ${kind} URL` + (onlyCritical && kind !== "heartbeat" ? " --only-critical" : ""),
   }),
 };
 
