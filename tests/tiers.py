@@ -91,7 +91,7 @@ AREAS = {
     "git": "git gitea risks sops_builds tutorial",
     "images": "blob_transfer builds built_applications disk_growth image_backups image_commands image_faults pulls "
     "registry upstream upstream_parity",
-    "ingress": "certificates dns_challenges ingress port_handover",
+    "ingress": "certificates dns_challenges dns_failover ingress port_handover",
     "kubernetes": "migration",
     "logs": "log_archive logs long_log",
     "machines": "bootstrap cluster_upgrade doctor first_machine getting_started installation other_systems "

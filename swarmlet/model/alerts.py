@@ -63,6 +63,7 @@ class AlertRule(StrEnum):
     CLOCK_SKEW = "clock-skew"
     CERTIFICATE_EXPIRING = "certificate-expiring"
     CERTIFICATE_MISSING = "certificate-missing"
+    DNS_NOT_FOLLOWING = "dns-not-following"
     QUORUM_AT_RISK = "quorum-at-risk"
     QUORUM_LOST = "quorum-lost"
     UPGRADE_FAILED = "upgrade-failed"

@@ -40,6 +40,7 @@ from swarmlet.model.deployments import (
     DeploymentInput,
     SavedData,
 )
+from swarmlet.model.dns_names import DNS_NAMES, DNS_NAMES_LEVEL, DnsName
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.git import GIT_ATTEMPTS, GIT_KEYS, GIT_SOURCES, GitAttempt, GitKeys, GitSource
 from swarmlet.model.identity import IDENTITIES, REGISTRATION_LOCK, NodeIdentity, RegistrationLock
@@ -343,6 +344,8 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(ACTIVITY, Activity, is_node_bound=True),
         ObjectKind(CERTIFICATES, Certificate, encrypted="private_key"),
         ObjectKind(ORDERS, CertificateOrder, encrypted="private_key"),
+        # They are omitted on restore, so that a restored copy does not take the records from the running original.
+        ObjectKind(DNS_NAMES, DnsName, is_node_bound=True, since=DNS_NAMES_LEVEL),
         ObjectKind(ACCOUNTS, AcmeAccount, encrypted="private_key", writer=AllowedWriter.LEADER),
     )
 }

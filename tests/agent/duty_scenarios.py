@@ -14,6 +14,7 @@ from swarmlet.model.authority import JoinToken
 from swarmlet.model.backups import BackupRepository, RestoreTestMode, RestoreTestRun, RestoreTestStep, VolumeBackups
 from swarmlet.model.clones import Clone, CloneStep, OriginalService, Restrictions
 from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.dns_names import DnsName
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.git import GitAttempt, TriedCommit
 from swarmlet.model.identity import NodeRole
@@ -140,6 +141,10 @@ async def an_obsolete_order(_leader: Agent, _now: float) -> Work:
     return deletion_of(an_order("shop.example.com"))
 
 
+async def a_name_that_is_no_longer_followed(_leader: Agent, _now: float) -> Work:
+    return deletion_of(DnsName(name="shop.example.com"))
+
+
 async def too_many_incidents(_leader: Agent, now: float) -> Work:
     fields = {"rule": AlertRule.CRASH_LOOP, "severity": AlertSeverity.WARNING, "summary": "", "command": ""}
     incidents = [
@@ -221,6 +226,7 @@ SCENARIOS: dict[str, Callable[[Agent, float], Awaitable[Work]]] = {
     "image_collection": an_unused_blob,
     "blob_repair": a_blob_with_one_copy,
     "certificates": an_obsolete_order,
+    "dns_records": a_name_that_is_no_longer_followed,
     "alerts": too_many_incidents,
     "activity": an_old_event,
     "backup_schedule": an_empty_backup_record,

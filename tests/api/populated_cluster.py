@@ -29,6 +29,7 @@ from swarmlet.model.activity import Activity, ActivityKind
 from swarmlet.model.alerts import AlertRule, AlertSeverity, AlertSilence, Incident
 from swarmlet.model.backups import BackupRepository, VolumeBackups
 from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.model.dns_names import DnsName
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.machines import Machine, MachineOffer, MachineState, NodePool, ProviderKind
@@ -271,6 +272,7 @@ async def _add_cluster_objects(cluster: PopulatedCluster) -> None:
         NodePool(name="workers", provider=ProviderKind.COMMAND, offers=(offer,), max_count=1),
         Machine(id="node3", pool="workers", offer=offer, state=MachineState.JOINED, since=0, reason="", node="node3"),
         BackupRepository(name="foreign", url="/foreign", access=SEALED, is_read_only=True),
+        DnsName(name="bank.example", addresses=("192.0.2.1",)),
         AlertSilence(id="quiet", expires_at=time.time() + 3600, created_by="ada"),
         a_certificate("bank.example"),
     )

@@ -151,11 +151,12 @@ def test_heartbeat_stops_with_a_critical_incident_and_without_a_quorum() -> None
         first.lose_host()
         eventually("the loss is an incident", lambda: pager.of("node-lost"), WITHIN_S)
         set_heartbeat()  # which makes a call due at once
-        silenced_at = time.monotonic()
+        leader.request("PUT", "/v1/receivers/second", {"address": pager.address})
+        eventually("the rules are evaluated again", lambda: len(pager.of("node-lost")) == 2, WITHIN_S)
+        leader.cli("alert", "silence", "add", "--rule", "quorum-at-risk", "--for", "1h")
         assert len(monitor.gets) == 2
-        for rule in ("node-lost", "quorum-at-risk"):
-            leader.cli("alert", "silence", "add", "--rule", rule, "--for", "1h")
-        eventually("the calls resume", lambda: monitor.gets[-1].at > silenced_at, WITHIN_S)
+        leader.cli("alert", "silence", "add", "--rule", "node-lost", "--for", "1h")
+        eventually("the calls resume", lambda: len(monitor.gets) == 3, WITHIN_S)
 
         second.lose_host()
         call_count = len(monitor.gets)

@@ -13,6 +13,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
+import dns.message
+import dns.query
+
 from lab.cluster import eventually
 from lab.debian_programs import unpack_programs
 from lab.ports import a_free_port
@@ -41,11 +44,17 @@ class DnsServer:
     def add_zone(self, zone: str) -> None:
         self.call("POST", "zones", {"name": f"{zone}.", "kind": "Native", "nameservers": [f"ns.{zone}."]})
         self.call("PUT", f"zones/{zone}./metadata/TSIG-ALLOW-DNSUPDATE", {"metadata": ["acme"]})
+        self.call("PUT", f"zones/{zone}.", {"master_tsig_key_ids": ["acme."]})  # allows signed transfers
         self.set_record(zone, f"ns.{zone}", "A", self.address)
 
     def set_record(self, zone: str, name: str, kind: str, content: str) -> None:
         records = {"name": f"{name}.", "type": kind, "ttl": 1, "records": [{"content": content}]}
         self.call("PATCH", f"zones/{zone}.", {"rrsets": [{**records, "changetype": "REPLACE"}]})
+
+    def resolve(self, name: str, kind: str = "A") -> set[str]:
+        """Ask for a name's addresses, as a resolver would."""
+        response = dns.query.udp(dns.message.make_query(name, kind), self.address, timeout=5)
+        return {record.to_text() for records in response.answer for record in records}
 
     def list_texts(self, zone: str) -> dict[str, list[str]]:
         """Return the values of a zone's TXT records, by name."""

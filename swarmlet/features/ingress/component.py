@@ -1,4 +1,4 @@
-"""TLS certificates for the ingress: ACME orders, imports, and delivery to the data plane."""
+"""TLS certificates for the ingress: ACME orders, imports, and delivery to the data plane. Also DNS failover."""
 
 import asyncio
 import time
@@ -28,6 +28,7 @@ from swarmlet.features.ingress.certificates.key_rpc import CertificateKeyRpc
 from swarmlet.features.ingress.certificates.leader import CertificateController
 from swarmlet.features.ingress.certificates.ordering import AcmeOrderManager
 from swarmlet.features.ingress.certificates.records import CertificateStore, RaftCertificateStore
+from swarmlet.features.ingress.dns_failover.leader import build_dns_duty
 from swarmlet.features.ingress.lookup import resolve_hosts
 from swarmlet.features.secrets.component import SecretsComponent
 from swarmlet.node.config import Config
@@ -79,7 +80,7 @@ class CertificatesComponent(AgentComponent):
 
     @override
     def duties(self) -> list[LeaderDuty]:
-        return [self._controller.build_duty()]
+        return [self._controller.build_duty(), build_dns_duty(self._cluster, self._create_dns_provider)]
 
     @override
     def problems(self) -> list[str]:
@@ -95,13 +96,16 @@ class CertificatesComponent(AgentComponent):
             return AcmeClient(self._outbound, acme.directory, key, account, acme.ca_file)
 
         options = AcmeOptions(acme.directory, acme.dns_from or "")
-        libraries = cluster.data.path.absolute() / LIBRARIES
-        provider = LexiconProvider(options.dns_secret, lambda: cluster.state, cluster.vault, self._outbound, libraries)
-        dns = DnsChallengeRecords(provider)
+        dns = DnsChallengeRecords(self._create_dns_provider(options.dns_secret))
         addresses = AddressWatcher(lambda names: asyncio.to_thread(resolve_hosts, names), self._list_cluster_addresses)
         return AcmeOrderManager(
             options, acme.email, connect, dns, addresses, records, cluster.vault, cluster.clocks.now, SystemRandom()
         )
+
+    def _create_dns_provider(self, secret: str) -> LexiconProvider:
+        cluster = self._cluster
+        libraries = cluster.data.path.absolute() / LIBRARIES
+        return LexiconProvider(secret, lambda: cluster.state, cluster.vault, self._outbound, libraries)
 
     def _list_cluster_addresses(self) -> set[str]:
         """Return the known addresses of the nodes that serve the ingress, and the floating IPs."""

@@ -25,6 +25,7 @@ INGRESS = Feature(
         "certificates.imports",
         "commands.dns_records",
         "component",
+        "dns_failover.core.problems",
         "endpoints",
     ),
 )

@@ -29,6 +29,7 @@ JOIN_MAX = 100
 LABELS_MAX = 100
 DEVICE_KINDS_MAX = 32
 NETWORKS_MAX = 100
+DNS_HOSTS_MAX = 16
 INGRESS_NODES_MAX = 100
 TRUSTED_MAX = 100
 FILES_MAX = 100
@@ -194,6 +195,13 @@ class IngressSettings(ConfigSection):
         default="", pattern=r"^([a-z0-9-]{1,63}(\.[a-z0-9-]{1,63}){1,8})?$", examples=["dev.example.org"]
     )
     """The domain under which previews of pull requests are served. Point a wildcard DNS record for it at the nodes."""
+    dns_hosts: tuple[values.HostPattern, ...] = Field(
+        default=(), strict=False, max_length=DNS_HOSTS_MAX, examples=[["example.org", "*.example.org"]]
+    )
+    """The routes' hosts whose A and AAAA records the leader keeps on the healthy ingress nodes. Default: none.
+
+    `*.example.org` stands for all names below that domain. It uses the provider in `ingress.acme.dns_from`.
+    """
     acme: AcmeSettings = Field(default_factory=AcmeSettings)
     certificates: tuple[CertificateFiles, ...] = Field(
         default=(), strict=False, max_length=FILES_MAX, examples=[[{"cert": "shop.pem", "key": "shop.key"}]]

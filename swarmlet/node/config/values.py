@@ -241,12 +241,19 @@ def _check_host(value: str) -> str:
     return value
 
 
+def _check_host_pattern(value: str) -> str:
+    if not re.fullmatch(r"(\*\.)?([a-z0-9_-]{1,63}\.){1,16}[a-z][a-z0-9-]{0,62}", value):
+        raise ValueError('must be a host name or a wildcard in lower case, as in "example.org" or "*.example.org"')
+    return value
+
+
 def _check_window(value: str) -> str:
     parse_window(value)
     return value
 
 
 HostName = Annotated[str, AfterValidator(_check_host)]
+HostPattern = Annotated[str, AfterValidator(_check_host_pattern)]
 PeerAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, PEER_PORT))]
 ApiAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, API_PORT))]
 AllowedAddress = Annotated[Address, PlainValidator(parse_allowed_address)]

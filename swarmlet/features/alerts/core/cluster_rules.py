@@ -12,6 +12,7 @@ from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
 from swarmlet.features.backup_records.problems import find_problems
 from swarmlet.features.ingress.certificates.core.planning import DAY_S
 from swarmlet.features.ingress.certificates.core.problems import EXPIRY_WARNING_S, find_missing_certificates, is_in_use
+from swarmlet.features.ingress.dns_failover.core.problems import list_dns_problems
 from swarmlet.model.alerts import AlertRule
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.certificates import CertificateSource
@@ -256,6 +257,13 @@ def check_missing_certificates(context: AlertContext) -> Iterator[AlertCondition
         yield AlertCondition(key, summary, "swarmlet network cert ls", MISSING_CERTIFICATE_HOLD_S)
 
 
+def check_dns_records(context: AlertContext) -> Iterator[AlertCondition]:
+    """Yield one condition while the DNS records of any name cannot follow the nodes."""
+    if problems := list_dns_problems(context.state):
+        key = AlertKey(AlertRule.DNS_NOT_FOLLOWING, CLUSTER)
+        yield AlertCondition(key, "; ".join(problems), "swarmlet network ingress ls", LONG_HOLD_S)
+
+
 def check_backups(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each kind of problem with the backups of a stack or a repository."""
     # A jump of the clock can make every backup look overdue, so the alert then waits longer.
@@ -292,6 +300,7 @@ def evaluate_cluster_rules(context: AlertContext) -> Iterator[AlertCondition]:
     for rule in (check_node_lost, check_quorum_at_risk, check_disk_filling, check_clock_skew, check_certificate_expiry):
         yield from rule(context)
     yield from check_missing_certificates(context)
+    yield from check_dns_records(context)
     yield from check_backups(context)
     yield from check_upgrade(context)
     yield from check_log_sink(context)

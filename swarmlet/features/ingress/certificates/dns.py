@@ -31,7 +31,7 @@ log = structlog.get_logger()
 
 
 class DnsChallengeFailed(SwarmletError):
-    """The TXT record of a DNS challenge cannot be created or removed."""
+    """Records cannot be read, created or removed at the DNS provider."""
 
 
 class TxtRecord(Struct, frozen=True):

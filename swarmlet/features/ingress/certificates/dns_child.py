@@ -1,4 +1,4 @@
-"""Performs one action on a TXT record, with Lexicon and dnspython. It is a separate program because both block.
+"""Performs one action on DNS records, with Lexicon and dnspython. It is a separate program because both block.
 
 It reads a JSON request from standard input, so that no credential is in an argument list, and prints a JSON reply.
 It connects only to the guard (`swarmlet.outbound.guard`) and to DNS servers.
@@ -17,6 +17,8 @@ from argparse import ArgumentParser
 from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout, suppress
 from difflib import get_close_matches
+from http import HTTPStatus
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +27,7 @@ import dns.message
 import dns.query
 import dns.rcode
 import dns.resolver
+import dns.zone
 from lexicon._private.discovery import find_providers, load_provider_module
 from lexicon.config import ConfigResolver
 
@@ -40,6 +43,10 @@ SETTLE_S = 5.0
 """The wait after the name servers have the record. With anycast, the CA asks other instances of them."""
 BLIND_WAIT_S = 60.0
 """The wait if no name server can be asked, as behind a firewall that allows only the local resolver."""
+ESCAPED_STAR = "\\052"
+"""Route 53's spelling of a wildcard's first label."""
+ZONE_RECORDS_MAX = 10_000
+TRANSFER_TIMEOUT_S = 30.0
 OWN_OPTIONS = ("provider", "zone", "resolver", "ttl")
 UNSUPPORTED_PROVIDERS = ("auto", "localzone", "gransy", "oci", "qcloud", "softlayer")
 """The first two run programs or write files on the node. The others need libraries that are not installed."""
@@ -66,25 +73,90 @@ def locate(name: str, options: Mapping[str, str]) -> dict[str, str]:
 
 
 def change(action: str, record: Mapping[str, str], options: Mapping[str, str]) -> None:
-    """Create or delete a record at the provider."""
+    """Create or delete a TXT record at the provider."""
+    provider = _connect(record["zone"], options)
+    _change_record(provider, action == "delete", "TXT", record["name"], record["value"])
+    provider.cleanup()
+
+
+def list_zone(domain: str, options: Mapping[str, str]) -> tuple[str, list[dict[str, Any]]]:
+    """Return the zone that holds a domain, and all its records."""
+    zone = _find_zone(domain, options, _create_resolver(options))
+    provider = _connect(zone, options)
+    records = _transfer_zone(provider) if options["provider"] == "ddns" else provider.list_records()
+    provider.cleanup()
+    if len(records) > ZONE_RECORDS_MAX:
+        raise ActionFailed(f"the zone has more than {ZONE_RECORDS_MAX} records")
+    return zone, [_normalize_record(record, options["provider"]) for record in records]
+
+
+def change_addresses(zone: str, changes: Sequence[Mapping[str, Any]], options: Mapping[str, str]) -> None:
+    """Create and delete address records. A change that fails holds up no other, unless it has met a rate limit."""
+    provider = _connect(zone, options)
+    errors = []
+    for change in changes:
+        address = change["address"]
+        name = change["name"].replace("*", ESCAPED_STAR) if options["provider"] == "route53" else change["name"]
+        try:
+            _change_record(provider, change["is_removal"], "AAAA" if ":" in address else "A", name, address)
+        except Exception as error:
+            if _find_status(error) == HTTPStatus.TOO_MANY_REQUESTS:
+                raise
+            errors.append(error)
+    provider.cleanup()
+    if errors:
+        raise errors[0]
+
+
+def _transfer_zone(provider: Any) -> list[dict[str, Any]]:
+    """Return the records of an RFC 2136 server by a signed zone transfer. Lexicon's own listing fails for it."""
+    (key_name,) = provider.keyring
+    signing = {"keyring": provider.keyring, "keyname": key_name}
+    messages = dns.query.xfr(provider.endpoint, provider.zone, lifetime=TRANSFER_TIMEOUT_S, relativize=False, **signing)
+    return [
+        {"name": name.to_text(), "type": data.rdtype.name, "content": data.to_text(), "ttl": ttl_s}
+        for name, ttl_s, data in dns.zone.from_xfr(messages, relativize=False).iterate_rdatas()
+    ]
+
+
+def _normalize_record(record: Mapping[str, Any], provider_name: str) -> dict[str, Any]:
+    """Return the fields of a `dns_zone.Record`, without the providers' differences in spelling."""
+    name = record["name"].lower().rstrip(".").removeprefix("@.").replace(ESCAPED_STAR, "*")
+    ttl_s = int(record.get("ttl") or 0)
+    if record["type"] not in ("A", "AAAA"):
+        return {"name": name, "type": record["type"]}
+    # Lexicon does not say which of Cloudflare's records are proxied, but those all have the automatic TTL of 1. An
+    # address that is added again would not be proxied.
+    may_be_proxied = provider_name == "cloudflare" and ttl_s == 1
+    with suppress(ValueError):  # an alias of Route 53 has a name as its content
+        if not may_be_proxied:
+            return {"name": name, "type": record["type"], "content": str(ip_address(record["content"])), "ttl_s": ttl_s}
+    return {"name": name, "type": "ALIAS"}
+
+
+def _change_record(provider: Any, is_removal: bool, record_type: str, name: str, content: str) -> None:
+    if is_removal:
+        result = provider.delete_record(None, record_type, name, content)
+    else:
+        result = provider.create_record(record_type, name, content)
+    if result is False:
+        raise ActionFailed(f"{provider.provider_name} has refused the change")
+
+
+def _connect(zone: str, options: Mapping[str, str]) -> Any:
+    """Return Lexicon's provider for a zone, logged in."""
     provider_class, defaults = _load_provider(options)
     provider_options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
-    settings: dict[str, Any] = {"provider_name": options["provider"], "domain": record["zone"]}
+    settings: dict[str, Any] = {"provider_name": options["provider"], "domain": zone}
     # Some providers look for the zone among their own options.
-    settings[options["provider"]] = {**defaults, **provider_options, "domain": record["zone"]}
+    settings[options["provider"]] = {**defaults, **provider_options, "domain": zone}
     if "ttl" in options:
         settings["ttl"] = int(options["ttl"])
 
     config = ConfigResolver().with_dict(settings)  # type: ignore[no-untyped-call]
     provider = provider_class(config)
     provider.authenticate()
-    if action == "create":
-        result = provider.create_record("TXT", record["name"], record["value"])
-    else:
-        result = provider.delete_record(None, "TXT", record["name"], record["value"])
-    provider.cleanup()
-    if result is False:
-        raise ActionFailed(f"{options['provider']} has refused the change")
+    return provider
 
 
 def wait_for_propagation(record: Mapping[str, str], options: Mapping[str, str], wait_s: float) -> None:
@@ -187,9 +259,16 @@ def _describe_error(error: Exception) -> str:
     if isinstance(error, ActionFailed):
         return str(error)
     # An HTTP error's own message quotes the URL, which may hold a signed request.
-    if status := getattr(getattr(error, "response", None), "status_code", None):
+    status = _find_status(error)
+    if status == HTTPStatus.TOO_MANY_REQUESTS:
+        return "the provider's rate limit is reached"
+    if status:
         return f"the provider responded with status {status}; check the credentials, and that it hosts this zone"
     return f"{type(error).__name__}: {error}"
+
+
+def _find_status(error: Exception) -> int | None:
+    return getattr(getattr(error, "response", None), "status_code", None)
 
 
 def _run(request: Mapping[str, Any]) -> dict[str, Any]:
@@ -202,6 +281,11 @@ def _run(request: Mapping[str, Any]) -> dict[str, Any]:
                 record |= locate(record["name"], options)
             case "confirm":
                 wait_for_propagation(record, options, request["wait_s"])
+            case "list":
+                zone, records = list_zone(record["name"], options)
+                return {"record": record | {"zone": zone}, "records": records}
+            case "change":
+                change_addresses(record["zone"], request["changes"], options)
             case action:
                 change(action, record, options)
     except Exception as error:  # noqa: BLE001 - each provider raises its own kinds

@@ -1,4 +1,4 @@
-"""Changes TXT records at the DNS provider that a secret describes, by running `dns_child` for each operation.
+"""Changes records at the DNS provider that a secret describes, by running `dns_child` for each operation.
 
 The secret is decrypted for each operation, so a rotated token takes effect at once. It reaches the child only through
 standard input, and is hidden in the child's errors, which every user of the cluster can read.
@@ -9,9 +9,11 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
+from weakref import WeakValueDictionary
 
 from msgspec import Struct
 from msgspec.json import decode
@@ -21,10 +23,12 @@ from swarmlet._util.child_process import start_child
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.ingress.certificates.dns import DnsChallengeFailed, TxtRecord
+from swarmlet.features.ingress.dns_zone import Change, Record, Zone
+from swarmlet.model.dns_names import RECORD_TTL_S
 from swarmlet.model.redaction import Redactor
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretKind, secret_id
+from swarmlet.model.settings import SET_COMMAND
 from swarmlet.model.state import ClusterState
-from swarmlet.network.certificate_hosts import NEEDS_DNS_PROVIDER
 from swarmlet.outbound.guard import open_guard
 from swarmlet.outbound.rules import OutboundRules
 
@@ -35,6 +39,8 @@ PROBLEM_CHARS_MAX = 300
 INHERITED_VARIABLES = ("PATH", "PYTHONPATH", "SSL_CERT_FILE", "SSL_CERT_DIR")
 """The child gets no other variables, so that it cannot use the host's own cloud credentials."""
 PUBLIC_OPTIONS = ("provider", "zone", "resolver")
+_WRITE_LOCKS = WeakValueDictionary[str, asyncio.Lock]()
+"""One lock per secret. Some providers replace the whole zone, so a challenge and a failover must not write at once."""
 _OPTION = re.compile(r"(?P<name>[a-zA-Z][\w-]*)\s*[:=]\s*(?P<quote>[\"']?)(?P<value>.+)(?P=quote)")
 
 
@@ -43,6 +49,7 @@ class _Reply(Struct, frozen=True):
 
     record: TxtRecord
     problem: str = ""
+    records: Sequence[Record] = ()
 
 
 class LexiconProvider:
@@ -74,16 +81,35 @@ class LexiconProvider:
         """Delete a record, if it exists."""
         await self._run("delete", record)
 
+    async def list_zone(self, domain: str) -> Zone:
+        """Return the records of the zone that holds a domain."""
+        reply = await self._run_child("list", TxtRecord("", domain, ""), f"cannot list the records of {domain}")
+        return Zone(reply.record.zone, reply.records)
+
+    async def change_addresses(self, zone: str, changes: Sequence[Change]) -> None:
+        """Create and delete address records. After a failure, any of the changes may have been made."""
+        await self._run_child("change", TxtRecord(zone, "", ""), f"cannot change records in {zone}", changes=changes)
+
     async def _run(self, action: str, record: TxtRecord, wait_s: float = 0.0) -> TxtRecord:
-        """Run one action in a child process, and return the record as the child reports it."""
+        """Run one action on a TXT record, and return the record as the child reports it."""
+        reply = await self._run_child(action, record, f"cannot {action} the TXT record {record.name}", wait_s)
+        return reply.record
+
+    async def _run_child(
+        self, action: str, record: TxtRecord, failure: str, wait_s: float = 0.0, changes: Sequence[Change] = ()
+    ) -> _Reply:
+        """Run one action in a child process. `failure` begins the message of an error."""
         options = self._read_options()
-        request = {"action": action, "record": asdict(record), "options": options, "wait_s": wait_s}
+        defaults = {"ttl": str(RECORD_TTL_S)} if changes else {}
+        request = {"action": action, "record": asdict(record), "options": defaults | options, "wait_s": wait_s}
+        request["changes"] = [asdict(change) for change in changes]
+        is_write = action in ("create", "delete", "change")
         command = (sys.executable, "-P", "-m", f"{__package__}.dns_child")
         environment = {name: os.environ[name] for name in INHERITED_VARIABLES if name in os.environ}
-        failure = f"cannot {action} the TXT record {record.name}"
         try:
             async with (
                 asyncio.timeout(OPERATION_TIMEOUT_S + wait_s),
+                _WRITE_LOCKS.setdefault(self._secret, asyncio.Lock()) if is_write else nullcontext(),
                 open_guard(self._outbound, "https") as guard,
                 start_child(command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, env=environment) as child,
             ):
@@ -101,12 +127,12 @@ class LexiconProvider:
             # If the guard's connection failed, its error is more precise than the child's.
             problem = str(guard.failure or reply.problem)
             raise DnsChallengeFailed(f"{failure}: {_hide_credentials(problem, options)}")
-        return reply.record
+        return reply
 
     def _read_options(self) -> dict[str, str]:
         """Decrypt the secret, and parse its `name: value` lines."""
         if not self._secret:
-            raise DnsChallengeFailed(NEEDS_DNS_PROVIDER)
+            raise DnsChallengeFailed(f"no DNS provider is set: run '{SET_COMMAND} ingress.acme.dns_from=SECRET'")
         state = self._get_state()
         secret = state.tables[SECRETS].objects.get(secret_id(SecretKind.SECRET, self._secret))
         if secret is None:

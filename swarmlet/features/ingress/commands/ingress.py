@@ -28,7 +28,7 @@ def list_ingress() -> None:
         tasks=lambda route: "" if route.redirect or route.denied else f"{route.ready}/{route.desired}",
     )
     if not is_machine_readable():
-        print("\n".join(["", *_format_ingress_nodes(ingress), *_format_floating_ips(ingress)]))
+        print("\n".join(["", *_format_ingress_nodes(ingress), *_format_floating_ips(ingress), *_format_dns(ingress)]))
 
 
 def _format_route_target(route: schema.IngressRouteView) -> str:
@@ -50,6 +50,12 @@ def _format_ingress_nodes(ingress: schema.IngressView) -> Iterator[str]:
             yield f"{node.node} ({node.address}) is not serving: {'; '.join(node.problems)}"
     if ingress.round_robin:
         yield f"DNS round robin: {' '.join(ingress.round_robin)}"
+
+
+def _format_dns(ingress: schema.IngressView) -> Iterator[str]:
+    for name in ingress.dns_names:
+        details = filter(None, (" ".join(name.addresses), name.problem or name.note))
+        yield f"DNS records of {name.name}: {'; '.join(details)}"
 
 
 def _format_floating_ips(ingress: schema.IngressView) -> Iterator[str]:

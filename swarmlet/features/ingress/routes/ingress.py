@@ -10,6 +10,7 @@ from swarmlet.dataplane.ingress.rules import ANY_HOST
 from swarmlet.features.ingress import endpoints
 from swarmlet.features.ingress.routes.certificates import explain_no_certificate
 from swarmlet.features.ingress.schema.ingress import (
+    DnsNameView,
     FloatingIpView,
     IngressNodeView,
     IngressRouteView,
@@ -17,11 +18,12 @@ from swarmlet.features.ingress.schema.ingress import (
 )
 from swarmlet.model.access import Permission
 from swarmlet.model.certificates import Certificate
+from swarmlet.model.dns_names import DNS_NAMES, find_domain
 from swarmlet.model.ids import is_private_address
 from swarmlet.model.objects import DesiredTaskState, Service
 from swarmlet.model.observed import FloatingIpStatus, Liveness, ObservedNode
 from swarmlet.network.certificate_hosts import explain_not_certifiable, list_ingress_hosts, select_certificates
-from swarmlet.node.config.settings import LETS_ENCRYPT, AcmeSettings
+from swarmlet.node.config.settings import LETS_ENCRYPT, AcmeSettings, IngressSettings
 
 NOT_CONFIGURED = FloatingIpStatus(problem="the address is not in its ingress.vip")
 
@@ -32,12 +34,18 @@ routes = Routes()
 def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
     """Return the ingress routes, the nodes that serve them, and the floating IPs."""
     certificates = select_certificates(snapshot.state, list_ingress_hosts(snapshot.state), snapshot.now)
-    acme = call.agent.config.current.ingress.acme
+    settings = call.agent.config.current.ingress
     route_views: list[IngressRouteView] = []
     for service_id, stored in sorted(snapshot.state.services.items()):
         if call.principal.can_read(service_id):
             may_inspect = call.principal.has_permission(Permission.INSPECT, stored.value.stack)
-            route_views += _route_views(snapshot, stored.value, certificates, acme, may_inspect=may_inspect)
+            route_views += _route_views(snapshot, stored.value, certificates, settings, may_inspect=may_inspect)
+
+    dns_names = []
+    readable_hosts = {route.host for route in route_views}
+    for name, dns_name in sorted(snapshot.state.tables[DNS_NAMES].objects.items()):
+        if name in readable_hosts or call.principal.has_permission(Permission.READ, None):
+            dns_names.append(DnsNameView.from_sources(dns_name.value))
 
     # DNS records should point only to nodes that accept connections and are not being drained.
     nodes = _ingress_nodes(snapshot)
@@ -69,7 +77,8 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
         vips=vips,
         http_port=http_port,
         https_port=https_port,
-        domain=call.agent.config.current.ingress.domain or "",
+        domain=settings.domain or "",
+        dns_names=tuple(dns_names),
     )
 
 
@@ -77,7 +86,7 @@ def _route_views(
     snapshot: ClusterSnapshot,
     service: Service,
     certificates: Mapping[str, Certificate],
-    acme: AcmeSettings,
+    settings: IngressSettings,
     *,
     may_inspect: bool,
 ) -> Iterator[IngressRouteView]:
@@ -85,11 +94,12 @@ def _route_views(
     desired_tasks = [
         task.value for task in snapshot.state.tasks_of(service.id) if task.value.desired is DesiredTaskState.RUN
     ]
+    is_preview = service.stack in snapshot.state.clones
     for route, policy in service.spec.served_routes:
         certificate = certificates.get(route.host)
         trust = ""
         if not policy.is_passthrough:  # with TLS passthrough, browsers see the service's own certificate
-            trust = _describe_trust(snapshot, route.host, certificate, acme)
+            trust = _describe_trust(snapshot, route.host, certificate, settings.acme)
         yield IngressRouteView(
             host=route.host or ANY_HOST,
             path=route.path if may_inspect else route.shown_path,
@@ -105,6 +115,7 @@ def _route_views(
             # A host is public if nothing would stop a public CA from certifying it, given DNS challenges.
             is_public=not explain_not_certifiable(route.host, by_dns=True),
             trust=trust,
+            is_dns_managed=not is_preview and bool(find_domain(route.host, settings.dns_hosts)),
         )
 
 

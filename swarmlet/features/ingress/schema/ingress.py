@@ -29,6 +29,18 @@ class IngressRouteView(ApiModel):
     """True if the host is a public domain name, which needs DNS records."""
     trust: str = ""
     """A sentence on whether browsers trust the host's certificate, and what to do if they do not."""
+    is_dns_managed: bool = False
+    """True if `ingress.dns_hosts` lets the cluster create the host's records."""
+
+
+class DnsNameView(ApiModel):
+    """A name in `ingress.dns_hosts`, whose records should follow the healthy ingress nodes."""
+
+    name: str
+    addresses: tuple[str, ...]
+    """The records that the cluster owns, or is about to create."""
+    note: str
+    problem: str
 
 
 class IngressNodeView(ApiModel):
@@ -69,3 +81,4 @@ class IngressView(ApiModel):
     https_port: int = 443
     domain: str = ""
     """The setting `ingress.domain`, under which previews get their host names."""
+    dns_names: tuple[DnsNameView, ...] = ()

@@ -24,6 +24,7 @@ from swarmlet.features.machines.reboot.impact import RebootImpact
 from swarmlet.features.machines.upgrade.core import NO_REPORT, TEXT_CHARS_MAX, Survey
 from swarmlet.features.volumes.core.operations import describe_operation
 from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.model.dns_names import DNS_NAMES, RECORD_TTL_S
 from swarmlet.model.frozen import FieldOf
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Task
@@ -190,6 +191,8 @@ class _Turn:
             return self._await_recovery(regressions, outcome)
         if address := next(self._find_floating_ips_to_move(), ""):
             return self._wait(f"moving the floating IP {address}", outcome)
+        if name := next(self._find_names_to_leave(), ""):
+            return self._wait(f"leaving the DNS records of {name}", outcome)
 
         ready_voters = self._survey.list_ready_voters(besides=self._node)
         if self._node == self._survey.leader and ready_voters:
@@ -308,6 +311,19 @@ class _Turn:
             standbys = observed.list_floating_ip_standbys(address, self._node)
             if standbys and not any(status.is_held for status in standbys):
                 yield address
+
+    def _find_names_to_leave(self) -> Iterator[str]:
+        """Yield the names whose records are about to lose the node's address, or whose old ones may be cached."""
+        now = self._inputs.now
+        node = self._inputs.observed.nodes.get(self._node)
+        # An address that nothing can replace stays in the records, which must not fail the reboot.
+        if node is None or now - self._reboot.step_started_at > self._reboot.health_timeout_s / 2:
+            return
+        own_addresses = {node.address.host, *node.public_addresses}
+        for name in (stored.value for stored in self._state.tables[DNS_NAMES].objects.values()):
+            is_listed_with_others = own_addresses & set(name.addresses) and set(name.addresses) - own_addresses
+            if (is_listed_with_others and not name.problem) or now < name.removed_at + RECORD_TTL_S:
+                yield name.name
 
     def _is_overdue(self) -> bool:
         started_at = max(self._reboot.step_started_at, self._inputs.clock_jumped_at)

@@ -27,7 +27,9 @@ def format_endpoints(client: ApiClient, stack: StackView) -> Iterator[str]:
         return
 
     routes = [route for route in ingress.routes if route.service in routed]
-    public_hosts = sorted({route.host for route in routes if route.is_public})
+    for host in sorted({route.host for route in routes if route.is_dns_managed}):
+        yield f"  {host}: it is in ingress.dns_hosts; 'swarmlet network ingress ls' shows its DNS records"
+    public_hosts = sorted({route.host for route in routes if route.is_public and not route.is_dns_managed})
     for line in describe_dns(public_hosts, ingress.public_addresses):
         yield f"  {line}"
 

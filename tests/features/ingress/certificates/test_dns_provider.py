@@ -10,9 +10,10 @@ from moto.server import ThreadedMotoServer
 
 from lab.power_dns import DnsServer, dns_server
 from swarmlet.cluster.pki.envelope import SecretEnvelope
-from swarmlet.features.ingress.certificates import dns_provider
+from swarmlet.features.ingress.certificates import dns_child, dns_provider
 from swarmlet.features.ingress.certificates.dns import DnsChallengeFailed, TxtRecord
 from swarmlet.features.ingress.certificates.dns_provider import LexiconProvider
+from swarmlet.features.ingress.dns_zone import Change, Record
 from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.model.ids import Address
 from swarmlet.model.secrets import Secret, SecretKind
@@ -90,6 +91,45 @@ async def test_record_is_created_and_deleted_beside_another(server: DnsServer, d
 
 @pytest.mark.root
 @pytest.mark.full
+@pytest.mark.parametrize("describe", [DnsServer.describe_api, DnsServer.describe_rfc_2136])
+@pytest.mark.parametrize("name", [ZONE, "*.apps.example.org"])
+async def test_addresses_are_created_listed_and_deleted(server: DnsServer, describe, name: str) -> None:
+    deletions = [{"name": f"{name}.", "type": kind, "changetype": "DELETE"} for kind in ("A", "AAAA")]
+    server.call("PATCH", f"zones/{ZONE}.", {"rrsets": deletions})
+
+    await check_address_changes(await a_provider(describe(server)), name)
+
+    assert server.resolve(name.replace("*", "any")) == {"192.0.2.2"}
+
+
+async def check_address_changes(provider: LexiconProvider, name: str) -> None:
+    additions = [Change(name, address) for address in ("192.0.2.1", "192.0.2.2", "2001:db8::1")]
+    await provider.change_addresses(ZONE, [*additions, Change(name, "192.0.2.1", is_removal=True)])
+
+    zone = await provider.list_zone("apps.example.org")
+
+    assert zone.apex == ZONE
+    assert zone.select(name, ["A"]) == [Record(name, "A", "192.0.2.2", 60)]
+    assert zone.select(name, ["AAAA"]) == [Record(name, "AAAA", "2001:db8::1", 60)]
+
+
+@pytest.mark.parametrize(
+    ("provider", "listed", "expected"),
+    [
+        ("digitalocean", ("@.Example.org", "AAAA", "2001:DB8:0::1", 30), Record(ZONE, "AAAA", "2001:db8::1", 30)),
+        ("route53", ("\\052.example.org", "A", "lb.example.net.", None), Record("*.example.org", "ALIAS")),
+        ("cloudflare", (ZONE, "A", "192.0.2.1", 1), Record(ZONE, "ALIAS")),
+        ("cloudflare", (ZONE, "A", "192.0.2.1", 60), Record(ZONE, "A", "192.0.2.1", 60)),
+    ],
+)
+def test_spellings_and_aliases_of_providers_are_recognised(provider: str, listed: tuple, expected: Record) -> None:
+    record = dict(zip(("name", "type", "content", "ttl"), listed, strict=True))
+
+    assert Record(**dns_child._normalize_record(record, provider)) == expected
+
+
+@pytest.mark.root
+@pytest.mark.full
 async def test_wrong_credentials_are_reported(server: DnsServer) -> None:
     assert "status 401" in await describe_failure(await a_provider(server.describe_api("wrong")))
     assert "TSIG" in await describe_failure(await a_provider(server.describe_rfc_2136("d3Jvbmc=")))
@@ -125,11 +165,14 @@ async def test_record_is_created_and_deleted_at_route_53(monkeypatch: pytest.Mon
         monkeypatch.setattr(dns_provider, "INHERITED_VARIABLES", tuple(environment))
         client = boto3.Session("key", "secret").client("route53")
         zone_id = client.create_hosted_zone(Name=ZONE, CallerReference="test")["HostedZone"]["Id"]
-        provider = await a_provider("provider: route53\nauth_access_key: key\nauth_access_secret: secret")
+        provider = await a_provider(
+            "provider: route53\nauth_access_key: key\nauth_access_secret: secret\nzone: example.org"
+        )
 
         await provider.create(RECORD)
         assert RECORD.value in str(client.list_resource_record_sets(HostedZoneId=zone_id))
         await provider.delete(RECORD)
         assert RECORD.value not in str(client.list_resource_record_sets(HostedZoneId=zone_id))
+        await check_address_changes(provider, "*.apps.example.org")
     finally:
         moto.stop()

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.features.machines.reboot.core import abort
+from swarmlet.model.dns_names import RECORD_TTL_S, DnsName
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import DesiredTaskState
 from swarmlet.model.observed import FloatingIpStatus, Health, Liveness, NodeProblems, Phase
@@ -13,6 +14,7 @@ from swarmlet.model.reboots import RebootStep
 from swarmlet.model.service.placement import Placement
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import ServiceMode, ServiceSpec
+from swarmlet.model.transaction import Transaction, put
 from swarmlet.network.floating_ips.controller import floating_ip_ineligibility_reason
 from swarmlet.workloads.controllers.nodes.commands import build_node_update
 from tests.features.machines.reboot.rolling import RollingReboot
@@ -313,6 +315,32 @@ def test_operation_on_a_volume_of_the_host_is_waited_for() -> None:
 
     assert "is in progress" in rolling.run().failure
     assert rolling.shutdowns == []
+
+
+@pytest.mark.parametrize("does_leave", [True, False])
+def test_reboot_waits_for_dns_caches_but_not_for_an_address_that_stays(does_leave: bool) -> None:
+    rolling = running(a_service())
+    cluster = rolling.cluster
+
+    def store(*addresses: str, removed_at: float = 0.0) -> None:
+        name = DnsName(name="example.org", addresses=addresses, removed_at=removed_at)
+        cluster.commit(Transaction((), (put(name.key, name),)))
+
+    store(cluster.nodes[N2].address.host, "192.0.2.3")
+    rolling.start("n2")
+    cluster.commit(cluster.state.reboot.build_update(health_timeout_s=600))
+    for _ in range(10):
+        rolling.step()
+    assert (rolling.record.activity, rolling.shutdowns) == ("n2: leaving the DNS records of example.org", [])
+
+    expected_at = rolling.record.step_started_at + rolling.record.health_timeout_s / 2
+    if does_leave:
+        store("192.0.2.3", removed_at=cluster.now)
+        expected_at = cluster.now + RECORD_TTL_S
+    rolling.run(until=RebootStep.REBOOTING)
+
+    assert expected_at <= cluster.now <= expected_at + 20
+    assert rolling.run().rebooted == (N2,)
 
 
 def test_floating_ip_moves_first_but_only_if_another_node_can_hold_it() -> None:

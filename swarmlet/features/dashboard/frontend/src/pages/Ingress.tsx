@@ -1,7 +1,7 @@
 /** Ingress routes, their certificates, and the addresses that serve them. */
 import { ActionButton } from "../actions/ActionDialog";
 import { enableAcme } from "../actions/cluster";
-import type { CertificateView, IngressRouteView, IngressView } from "../api/schema";
+import type { CertificateView, DnsNameView, IngressRouteView, IngressView } from "../api/schema";
 import { Search } from "../components/controls";
 import { Card, Loaded, Page } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
@@ -42,6 +42,7 @@ export function IngressPage() {
             </Card>
             {can("read") && <Certificates />}
             <Addresses ingress={ingress} />
+            {!!ingress.dns_names?.length && <DnsNames names={ingress.dns_names} />}
           </>
         )}
       </Loaded>
@@ -86,6 +87,22 @@ function Certificates() {
           />
         )}
       </Loaded>
+    </Card>
+  );
+}
+
+function DnsNames({ names }: { names: DnsNameView[] }) {
+  return (
+    <Card title="DNS records">
+      <Table<DnsNameView>
+        rows={names}
+        empty="No name is in ingress.dns_hosts."
+        columns={[
+          { title: "Name", value: (row) => row.name },
+          { title: "Addresses", value: (row) => row.addresses.join(", "), wraps: true },
+          { title: "Problem or note", value: (row) => row.problem || row.note, wraps: true },
+        ]}
+      />
     </Card>
   );
 }

@@ -1,0 +1,1 @@
+"""Keeps the address records of the routes' hosts on the healthy ingress nodes."""

@@ -1,0 +1,1 @@
+"""The decisions about address records, without I/O or a clock."""
