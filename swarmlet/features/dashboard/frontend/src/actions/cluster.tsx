@@ -95,7 +95,8 @@ export const addReceiver: Action = {
       only_critical: !!onlyCritical && kind !== "heartbeat",
     },
     command:
-      `swarmlet alert receiver set ${quote(name || "NAME")} ${kind} URL` + (onlyCritical && kind !== "heartbeat" ? " --only-critical" : ""),
+      `swarmlet alert receiver set ${quote(name || "NAME")} ${kind} URL` +
+      (onlyCritical && kind !== "heartbeat" ? " --only-critical" : ""),
   }),
 };
 

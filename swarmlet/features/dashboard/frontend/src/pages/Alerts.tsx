@@ -88,7 +88,11 @@ function Receivers() {
               { title: "Name", value: (receiver) => receiver.name },
               { title: "Kind", value: (receiver) => receiver.kind },
               { title: "Server", value: (receiver) => receiver.server },
-              { title: "Alerts", value: ({ kind, only_critical }) => (kind === "heartbeat" ? "none" : only_critical ? "only critical" : "all") },
+              {
+                title: "Alerts",
+                value: ({ kind, only_critical }) =>
+                  kind === "heartbeat" ? "none" : only_critical ? "only critical" : "all",
+              },
               {
                 title: "Actions",
                 cell: ({ name }) => (
