@@ -153,7 +153,6 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "RepositoryWatch.channels": VersionedFeature(4, "pre-releases", instead=DowngradeAction.DEFAULT),
     "ReceiverKind.heartbeat": VersionedFeature(5, "a heartbeat"),
     "AlertRule.dns-not-following": VersionedFeature(5, "DNS failover"),
-    "Setting.name": VersionedFeature(5, "DNS failover", is_new=lambda name: name == "ingress.dns_hosts"),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 

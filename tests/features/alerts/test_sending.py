@@ -206,7 +206,7 @@ def test_a_bad_address_is_refused_without_being_quoted(fields: dict) -> None:
 @pytest.mark.parametrize(
     ("kind", "url", "alternative"),
     [
-        ("pigeon", "https://hidden", "'webhook' or 'apprise'"),
+        ("pigeon", "https://hidden", "'webhook', 'apprise' or 'heartbeat'"),
         ("apprise", "smtps://hidden", "mailtos"),
         ("webhook", "smtp://hidden", "expected https://"),
     ],

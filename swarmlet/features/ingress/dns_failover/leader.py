@@ -6,7 +6,6 @@ timers. A majority of voters confirms the leader before each batch of changes, a
 
 import time
 from collections.abc import Callable, Sequence
-from functools import reduce
 
 import structlog
 
@@ -23,7 +22,7 @@ from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.settings import SETTINGS
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.node.config.settings import IngressSettings
 
 INTERVAL_S = 1.0
@@ -150,5 +149,5 @@ def _build_writes(state: ClusterState, names: dict[str, DnsName]) -> list[Transa
     for name, value in names.items():
         stored = table.get(name)
         if stored is None or stored.value != value:
-            writes.append(build_write(value, stored, "the DNS records have changed"))
-    return [reduce(Transaction.merge, writes[:WRITES_MAX])] if writes else []
+            writes.append(build_write(value, stored))
+    return [merge_all(writes[:WRITES_MAX], "the DNS records have changed")] if writes else []

@@ -1,17 +1,14 @@
-"""Which addresses count as healthy, and the feature level that the setting needs."""
+"""Which addresses count as healthy."""
 
 import pytest
 from msgspec.structs import replace
 
 from swarmlet.features.ingress.dns_failover.core.health import Addresses, AddressHealth
 from swarmlet.features.ingress.dns_failover.leader import observe_addresses
-from swarmlet.model.dns_names import DNS_HOSTS_SETTING, DNS_NAMES_LEVEL
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.objects import Drain, NodeStatus
 from swarmlet.model.observed import HostPorts, NodeConnectivity
 from swarmlet.model.reboots import RebootStep
-from swarmlet.model.releases.features import NeedsUpgrade, downgrade_to_level
-from swarmlet.model.settings import Setting
 from swarmlet.node.config.settings import IngressSettings
 from tests.workloads.controllers.controllers_builders import FakeCluster
 
@@ -55,8 +52,3 @@ def test_node_that_does_not_serve_is_owned_but_not_healthy(stored: dict, gossip:
 def test_node_outside_the_ingress_has_no_addresses() -> None:
     assert not observe({}, {}, nodes=("b",)).own
     assert not observe({}, {"connectivity": NodeConnectivity(is_outbound_only=True)}).own
-
-
-def test_setting_is_refused_until_all_nodes_are_upgraded() -> None:
-    with pytest.raises(NeedsUpgrade, match="DNS failover"):
-        downgrade_to_level(Setting(name=DNS_HOSTS_SETTING, value='["example.org"]'), DNS_NAMES_LEVEL - 1)
