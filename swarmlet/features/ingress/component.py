@@ -28,6 +28,7 @@ from swarmlet.features.ingress.certificates.key_rpc import CertificateKeyRpc
 from swarmlet.features.ingress.certificates.leader import CertificateController
 from swarmlet.features.ingress.certificates.ordering import AcmeOrderManager
 from swarmlet.features.ingress.certificates.records import CertificateStore, RaftCertificateStore
+from swarmlet.features.ingress.dns_failover.core.problems import list_dns_problems
 from swarmlet.features.ingress.dns_failover.leader import build_dns_duty
 from swarmlet.features.ingress.lookup import resolve_hosts
 from swarmlet.features.secrets.component import SecretsComponent
@@ -85,7 +86,7 @@ class CertificatesComponent(AgentComponent):
     @override
     def problems(self) -> list[str]:
         state = self._cluster.state
-        problems = self._files.problems() + self._served.problems(state)
+        problems = self._files.problems() + self._served.problems(state) + list_dns_problems(state)
         return problems + list_certificate_problems(state, self._cluster.clocks.now())
 
     def _create_order_manager(self, acme: AcmeSettings, records: CertificateStore) -> AcmeOrderManager:

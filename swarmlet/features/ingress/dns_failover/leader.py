@@ -16,7 +16,6 @@ from swarmlet.features.ingress.certificates.dns import DnsChallengeFailed
 from swarmlet.features.ingress.certificates.dns_provider import LexiconProvider
 from swarmlet.features.ingress.dns_failover.core.follower import NAMES_MAX, Decision, Demand, DomainFollower
 from swarmlet.features.ingress.dns_failover.core.health import Addresses, AddressHealth
-from swarmlet.features.ingress.dns_failover.core.problems import list_dns_problems
 from swarmlet.model.dns_names import DNS_HOSTS_SETTING, DNS_NAMES, DnsName, find_domain
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import ObservedState
@@ -102,7 +101,7 @@ class _RecordKeeper:
 
         names: dict[str, DnsName] = {}
         calls = []
-        problems = list_dns_problems(state)
+        problems = []
         for domain, follower in self._followers.items():
             demand = collect_demand(state, domain, ingress.dns_hosts)
             if not (demand.hosts or demand.preview_hosts or demand.stored):
