@@ -63,6 +63,7 @@ class AlertRule(StrEnum):
     CLOCK_SKEW = "clock-skew"
     CERTIFICATE_EXPIRING = "certificate-expiring"
     CERTIFICATE_MISSING = "certificate-missing"
+    DNS_NOT_FOLLOWING = "dns-not-following"
     QUORUM_AT_RISK = "quorum-at-risk"
     QUORUM_LOST = "quorum-lost"
     UPGRADE_FAILED = "upgrade-failed"
@@ -81,6 +82,7 @@ class ReceiverKind(StrEnum):
 
     WEBHOOK = "webhook"
     APPRISE = "apprise"
+    HEARTBEAT = "heartbeat"
 
 
 class ReceiverAddress(FrozenModel):
@@ -160,6 +162,11 @@ class AlertReceiver(StoredModel, key=RECEIVERS + "{name}"):
     """An encrypted `ReceiverAddress`."""
     only_critical: bool = False
     send_resolved: bool = False
+
+    @property
+    def is_heartbeat(self) -> bool:
+        """Whether it is called while the cluster is well. It then gets no notifications, which would count as calls."""
+        return self.kind is ReceiverKind.HEARTBEAT
 
 
 class AlertDelivery(FrozenModel):

@@ -9,6 +9,7 @@ from swarmlet.features.backup_records.schedules import advise_destination
 from swarmlet.features.server_loss.outcomes import LostWrites, Outage, Weakness
 from swarmlet.features.server_loss.prediction import ServerLoss, predict_losses
 from swarmlet.features.server_loss.schema import ServerLossView, StackLossView
+from swarmlet.model.dns_names import DNS_NAMES
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration, format_name_list
@@ -55,8 +56,11 @@ def _build_view(
     is_public = any(service.spec.ingress or service.spec.template.published_ports for service in services)
     is_down_anyway = bool(servers) and servers[0].outage is Outage.UNTIL_RETURN
     if is_public and not has_floating_ip and not is_down_anyway:
-        sentences.append("Clients that use the lost server's address get no answer.")
-        next_step = next_step or "Publish the addresses of several servers, or a floating IP."
+        if _has_dns_failover(inputs, services):
+            sentences.append("Clients that use the lost server's address get no answer until DNS has dropped it.")
+        else:
+            sentences.append("Clients that use the lost server's address get no answer.")
+            next_step = next_step or "Publish the addresses of several servers, with DNS failover or a floating IP."
     return StackLossView(stack=stack, summary=" ".join(sentences), next_step=next_step, servers=servers)
 
 
@@ -130,6 +134,20 @@ def _choose_next_step(inputs: ReconcileInput, stack: StackName, services: Sequen
 
 def _has_replicas(spec: ServiceSpec) -> bool:
     return spec.replicates_anonymous_volumes or any(options.replicas > 1 for options in spec.volume_options.values())
+
+
+def _has_dns_failover(inputs: ReconcileInput, services: Sequence[Service]) -> bool:
+    """Return whether the cluster keeps several addresses in the records of each of the services' hosts."""
+    names = inputs.state.tables[DNS_NAMES].objects
+    hosts = set[str]()
+    for service in services:
+        hosts.update(route.host for route in service.spec.ingress)
+    for host in hosts:
+        # A host without records of its own gets them from its wildcard.
+        covering = [names[name].value for name in (host, f"*.{host.partition('.')[2]}") if name in names]
+        if not any(len(name.addresses) > 1 for name in covering) or any(name.problem for name in covering):
+            return False
+    return bool(hosts)
 
 
 def _has_floating_ip(inputs: ReconcileInput) -> bool:

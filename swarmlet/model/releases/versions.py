@@ -156,6 +156,8 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "Volume.synced_replicas": VersionedFeature(5, "confirmed writes"),
     "Volume.sync_generation": VersionedFeature(5, "confirmed writes"),
     "DataLoss.spares_confirmed_writes": VersionedFeature(5, "confirmed writes", instead=DowngradeAction.DEFAULT),
+    "ReceiverKind.heartbeat": VersionedFeature(5, "a heartbeat"),
+    "AlertRule.dns-not-following": VersionedFeature(5, "DNS failover"),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 
