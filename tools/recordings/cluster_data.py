@@ -41,13 +41,14 @@ configs: {rates: {content: "7 %"}}
 LATE_REQUESTS = {
     **{f"PUT {path.format(**valid['path_parameters'])}": valid["body"] for path, valid in OBJECTS.items()},
     "PATCH policies/spare": {"level": "baseline", "tasks_max": 50},
-    "PATCH settings": {"values": {"alerts.disk_hours": "5"}},
+    "PATCH settings": {"values": {"alerts.disk_hours": "5", "ingress.dns_hosts": '["shop.example"]'}},
     "PATCH nodes/node1": {"labels": {"disk": "ssd"}},
     "POST secrets/spare": {"value": "AAAA", "stacks": ["shop"]},
     "POST configs/spare": {"value": "AAAA", "stacks": ["shop"]},
     "POST join-tokens": {},
     "POST silences": {"duration_s": 86_400, "reason": "a recording"},
     "PUT receivers/ops": {"address": {"kind": "webhook", "url": "https://127.0.0.1:1/"}},
+    "PUT receivers/pulse": {"address": {"kind": "heartbeat", "url": "https://127.0.0.1:1/"}},
     "PUT stacks/wiki/git": {
         "options": {"url": "https://127.0.0.1:1/wiki.git"},
         "token": "test-only",
