@@ -68,6 +68,12 @@ class SyncChange(FrozenModel):
     nodes: tuple[NodeId, ...]
 
 
+class SyncRequest(FrozenModel):
+    """The changes of one node, which the leader commits together."""
+
+    changes: tuple[SyncChange, ...]
+
+
 class SnapshotCost(FrozenModel):
     """A node's answer to `ESTIMATE_SNAPSHOT`. `SnapshotEstimate` describes the fields."""
 
@@ -109,7 +115,7 @@ CAPTURE_SET = DuplexRpc("volume.capture-set", SetRequest, TrustLevel.MEMBER)
 TAKE_POINT = DuplexRpc("volume.take-point", SetRequest, TrustLevel.MEMBER)
 # Any node may be where a request enters. The leader accepts changes only from a volume's primary.
 CONFIRM_WRITES = Rpc("volume.confirm-writes", ConfirmRequest, EMPTY, TrustLevel.MEMBER, timeout_s=25.0)
-RECORD_SYNC = Rpc("volume.record-sync", list[SyncChange], EMPTY, TrustLevel.MEMBER, timeout_s=5.0)
+RECORD_SYNC = Rpc("volume.record-sync", SyncRequest, EMPTY, TrustLevel.MEMBER, timeout_s=5.0)
 # Voters call these for API users.
 UPLOAD = DuplexRpc("volume.upload", VolumeRequest, TrustLevel.VOTER)
 EXPORT = StreamRpc("volume.export", VolumeRequest, bytes, TrustLevel.VOTER, STALL_TIMEOUT_S)

@@ -20,7 +20,7 @@ from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
-from swarmlet.features.volumes.calls import CONFIRM_WRITES, RECORD_SYNC, ConfirmRequest, SyncChange
+from swarmlet.features.volumes.calls import CONFIRM_WRITES, RECORD_SYNC, ConfirmRequest, SyncChange, SyncRequest
 from swarmlet.features.volumes.core.confirmation import ReplicaTracker, build_sync_change
 from swarmlet.features.volumes.errors import TransferFailed
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S
@@ -255,16 +255,16 @@ class RoundKeeper:
 
     async def _request_changes(self, changes: list[SyncChange]) -> None:
         try:
-            await self._consensus.leader_calls.call(RECORD_SYNC, changes)
+            await self._consensus.leader_calls.call(RECORD_SYNC, SyncRequest(changes=tuple(changes)))
             await self._consensus.read_barrier(RECORD_SYNC.timeout_s)
         except (SwarmletError, TimeoutError) as error:
             log.warning("replicas_not_recorded", error=str(error))
             await asyncio.sleep(CHECK_INTERVAL_S)
 
-    async def _commit_changes(self, caller: NodeId, changes: list[SyncChange]) -> None:
+    async def _commit_changes(self, caller: NodeId, request: SyncRequest) -> None:
         """Commit a primary's changes that are not outdated. It reads the outcome from the state."""
         steps = []
-        for change in {change.ref.name: change for change in changes}.values():
+        for change in {change.ref.name: change for change in request.changes}.values():
             if step := build_sync_change(self._state, caller, change.ref, change.generation, change.nodes):
                 steps.append(step)
         if steps:

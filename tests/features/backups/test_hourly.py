@@ -167,7 +167,8 @@ def test_backups_that_freeze_the_services_for_long_are_spaced_and_status_says_so
 @pytest.mark.parametrize("policy", [None, BackupPolicy(schedule="@weekly")])
 def test_one_backup_follows_a_failover(policy: BackupPolicy | None) -> None:
     sim = automatic_cluster(2)
-    sim.commit(sim.state.volumes[DATA].build_update(options=VolumeOptions(replicas=2, backup=policy)))
+    options = VolumeOptions(replicas=2, confirms_writes=False, backup=policy)  # this simulation runs no rounds
+    sim.commit(sim.state.volumes[DATA].build_update(options=options))
     sim.step(30)
     report(sim, start_run(sim))
     # The copies of this set stay on two other nodes, so only the failover calls for a new one.

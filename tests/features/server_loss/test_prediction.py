@@ -7,8 +7,10 @@ from swarmlet.features.server_loss.outcomes import LostWrites, Outage, Weakness
 from swarmlet.features.server_loss.schema import StackLossView
 from swarmlet.features.server_loss.views import build_loss_views
 from swarmlet.model.backups import VolumeBackups
+from swarmlet.model.dns_names import DnsName
 from swarmlet.model.ids import NO_NODE, NodeId, StackName
 from swarmlet.model.observed import FloatingIpStatus, Liveness
+from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.spec import DependencyCondition, ServiceMode, ServiceSpec
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import VolumeOptions
@@ -243,3 +245,26 @@ def test_address_is_mentioned_unless_a_floating_ip_can_move() -> None:
         cluster.nodes[id_] = replace(node, facts=facts)
 
     assert "address" not in predict(cluster).line
+
+
+@pytest.mark.parametrize(
+    ("name", "addresses", "problem", "is_covered"),
+    [
+        ("shop.example.org", 2, "", True),
+        ("*.example.org", 2, "", True),
+        ("shop.example.org", 1, "", False),
+        ("shop.example.org", 2, "the provider refused the token", False),
+        ("blog.example.org", 2, "", False),
+    ],
+)
+def test_dns_failover_counts_only_where_it_works(name: str, addresses: int, problem: str, is_covered: bool) -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    route = HttpRoute(host="shop.example.org", port=8080)
+    deploy(cluster, a_service(replicas=3).model_copy(update={"ingress": (route,)}))
+    record = DnsName(name=name, addresses=("192.0.2.1", "192.0.2.2")[:addresses], problem=problem)
+    assert cluster.commit(build_write(record, None))
+
+    view = predict(cluster)
+
+    assert ("until DNS has dropped it" in view.summary) is is_covered
+    assert ("DNS failover" in view.next_step) is not is_covered

@@ -156,7 +156,6 @@ def deploy(
         client.call(DEPLOY_STACK, stack, body=build_request(None))  # prints the plan and exits
         return
 
-    earlier_losses = fetch_losses(client, stack)
     # The deployment is recorded before the build, so that the history has it even if that fails.
     intent = _describe_intent(project, commit, rehearses=rehearse, applies=apply)
     opened = client.call(OPEN_DEPLOYMENT, stack, body=intent)
@@ -169,6 +168,7 @@ def deploy(
         request.deployment = number
         request.opened_at = opened.opened_at
         log.flush()
+        earlier_losses = [] if detach or no_start else fetch_losses(client, stack)
         with limit_slow_responses(timeout):
             reply = retry_after_remedies(client, stack, lambda: deploy_with_uploads(client, stack, request))
 

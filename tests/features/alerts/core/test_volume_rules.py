@@ -50,7 +50,7 @@ def test_missing_data_and_a_filling_disk_are_alerts() -> None:
 def test_the_size_limit_and_each_disk_of_a_volume_have_their_own_alerts() -> None:
     cluster = deployed(stateful())
     changes = {"options": VolumeOptions(replicas=2, size_bytes=GIB), "replica_nodes": ("n1",)}
-    cluster.commit(cluster.state.volumes["web_data"].build_update(**changes))
+    cluster.commit(cluster.state.volumes["web_data"].build_update(**changes, synced_replicas=("n1",)))
     disk = {"free_bytes": GIB // 2, "capacity_bytes": 10 * GIB}
     report(cluster, **disk)
     report(cluster, "n1", role="replica", synced_at=cluster.now, **disk)
@@ -65,6 +65,9 @@ def test_a_missing_or_lagging_replica_is_an_alert() -> None:
     assert rules(cluster) == ["volume-under-replicated"]
 
     report(cluster, "n1", role="replica", synced_at=cluster.now - 15)
+    assert rules(cluster) == ["volume-under-replicated"], "it is not in sync, so it cannot take over"
+
+    cluster.commit(cluster.state.volumes["web_data"].build_update(synced_replicas=("n1",)))
     assert rules(cluster) == []
 
     cluster.now += 2 * VolumeOptions().max_lag_s

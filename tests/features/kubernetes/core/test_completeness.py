@@ -52,6 +52,7 @@ WITHOUT_EFFECT = {
     "VolumeOptions.keep_snapshots_s": "btrfs is noted",
     "ServiceSpec.unlisted_networks": "a Service is found only in its own namespace",
     "VolumeOptions.max_lag_s": "replication is noted",
+    "VolumeOptions.confirms_writes": "replication is noted",
     "VolumeOptions.lease_s": "replication is noted",
 }
 REWRITE = {"pattern": "a", "replacement": "b"}
