@@ -184,8 +184,9 @@ def test_busy_server_changes_no_outcome(stack: Stack) -> None:
         return {"web": {**web, "cpuset": "0", "environment": environment, "volumes": ["data:/data"]}}
 
     stack.cli(*write_deploy(stack, describe(HANG_S="0")))
-    # Beside this, a clone gets a ninth of its core.
-    hog = {"image": "python:3", "init": True, "command": "md5sum /dev/zero", "cpuset": "0", "cpu_shares": 2048}
+    # Beside these, a clone gets a ninth of its core. All hosts of a lab share that core.
+    shares = 2048 // len(stack.cluster.addresses)
+    hog = {"image": "python:3", "init": True, "command": "md5sum /dev/zero", "cpuset": "0", "cpu_shares": shares}
     hog_file = stack.directory / "hog.yaml"
     hog_file.write_text(json.dumps({"services": {"hog": {**hog, "deploy": {"mode": "global"}}}}))
     stack.cli("deploy", "hog", "--file", str(hog_file))
