@@ -366,7 +366,8 @@ async def test_paths_that_docker_hosts_have_are_provided_where_they_are_missing(
     link.symlink_to("../usr/share/zoneinfo/America/Argentina/Salta")
     monkeypatch.setattr(substitutes, "TIME_ZONE_NAME", str(zone_file))
     monkeypatch.setattr(substitutes, "LOCAL_TIME", link)
-    monkeypatch.setattr(substitutes, "OPTIONAL_DIRECTORIES", {str(modules)})
+    monkeypatch.setattr("swarmlet.model.spec.TIME_ZONE_NAME", str(zone_file))
+    monkeypatch.setattr("swarmlet.model.spec.OPTIONAL_DIRECTORIES", {str(modules)})
     sources = {
         "/etc/timezone": f"{zone_file}",
         "/lib/modules": f"{modules}/",
