@@ -33,7 +33,7 @@ VOLUME_ACTIONS = {
     "keep": "kept{on}",
     "release": "no longer used, and kept{on}{size} until 'swarmlet volume rm {name}'",
     "move": "moves from {node} to {target}{size}",
-    "convert": "is copied to btrfs{on}{size}, which restarts its services once",
+    "convert": "is copied to btrfs on {target}{size}, which restarts its services once",
     "restore": "gets other content on {target}; the old content{size} {reason}",
     "snapshot": "gets a snapshot{on}{size}",
     "promote": "fails over from {node} to {target}; {loss}",

@@ -14,9 +14,7 @@ from swarmlet.compose.yaml_nodes import Node, get_mapping_value
 from swarmlet.model.revision_links import init_dependencies
 from swarmlet.model.service.container import Namespace
 from swarmlet.model.spec import Mount, ServiceMode, ServiceSpec
-from swarmlet.model.volumes import VolumeClass, VolumeOptions
-
-SURVIVING_COPIES = 2
+from swarmlet.model.volumes import SURVIVING_COPIES, VolumeClass, VolumeOptions
 
 
 def replicate_volumes(

@@ -12,9 +12,8 @@ GATE_LEVEL = 5
 
 def is_gated(state: ClusterState, volume: Volume) -> bool:
     """Return whether the ingress holds responses for a volume."""
-    options = volume.options
-    is_replicated = options.replicas > 1 and volume.volume_class in MANAGED_CLASSES
-    return is_replicated and options.confirms_writes and state.active_feature_level >= GATE_LEVEL
+    is_managed = volume.volume_class in MANAGED_CLASSES
+    return volume.options.is_gated and is_managed and state.active_feature_level >= GATE_LEVEL
 
 
 def list_promotable_nodes(state: ClusterState, volume: Volume) -> list[NodeId]:

@@ -48,6 +48,10 @@ class VolumeClass(StrEnum):
 MANAGED_CLASSES = (VolumeClass.LOCAL, VolumeClass.BTRFS)
 
 
+SURVIVING_COPIES = 2
+"""The copies of each volume under `survive: server`."""
+
+
 class VolumeOptions(FrozenModel):
     """The settings that a Compose file declares under a volume's `x-swarmlet` key."""
 
@@ -71,6 +75,11 @@ class VolumeOptions(FrozenModel):
     snapshot_interval_s: float = Field(default=60.0, ge=2)
     keep_snapshots_s: float = Field(default=24 * 3600.0, ge=0)
     """For how long a btrfs volume keeps its periodic snapshots. 0 takes none."""
+
+    @property
+    def is_gated(self) -> bool:
+        """Whether these settings ask for the output gate."""
+        return self.replicas > 1 and self.confirms_writes
 
     @property
     def volume_class(self) -> VolumeClass:
@@ -265,6 +274,8 @@ class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):
     """The operation is advanced together with others by the code that started it, so that all commit or none does."""
     adopted: dict[PublicName, int] = Field(default_factory=dict)
     """The volumes for which a failover uses the data that the target node already has, each with that data's epoch."""
+    converts_on_target: bool = False
+    """This move to another node also converts its volumes to btrfs, as a move within one node always does."""
     reason: EncryptedText = ""
     error: EncryptedText = ""
     is_cancelled: bool = False
@@ -276,6 +287,11 @@ class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):
     def blocks_tasks(self) -> bool:
         """Whether the tasks that mount the volumes must stop, and no new ones may start."""
         return self.step in (OperationStep.STOPPING, OperationStep.FINALIZING)
+
+    @property
+    def converts_to_btrfs(self) -> bool:
+        """Whether it is a move after which its plain volumes are btrfs volumes."""
+        return self.kind is OperationKind.MOVE and (self.converts_on_target or self.source == self.target)
 
     @property
     def converts_database(self) -> bool:

@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.full, pytest.mark.root, pytest.mark.alone, pytest.mark
 
 TINY_OPTIONS = {
     "adopt": "--upload-megabytes 5 --database-megabytes 5",
+    "confirm": "--rounds 1 --seconds 1 --failovers 1",
     "deploy": "--rounds 1 --tasks-at-rest 1 --no-peer",
     "diagnose": "three-replicas",
     "edit": "--rounds 1",

@@ -31,6 +31,7 @@ SEED = int(os.environ.get("SWARMLET_GATE_SEED", "1"))
 APPLICATIONS = Path(__file__).parent / "applications"
 WITHIN_S = 300.0
 WRITE_PAUSE_S = 0.3
+ROLES = ("primary", "replica", "primary", "leader", "entrance")
 LOGIN = "Basic " + b64encode(b"ada:sesame-789").decode()
 STARTING = {"interval": "30s", "start_period": "5m", "start_interval": "2s"}
 
@@ -229,15 +230,18 @@ def test_no_acknowledged_write_is_lost(lab: Cluster, tmp_path: Path) -> None:
     chance = random.Random(SEED)
     faults = ["power cut"] * CUT_COUNT + ["partition"] * PARTITION_COUNT
     chance.shuffle(faults)
-    roles = cycle(("primary", "replica", "primary", "leader", "entrance"))
     checked: dict[Site, set[int]] = {site: set() for site in sites}
 
     with writing(sites):
-        for number, (fault, role) in enumerate(zip(faults, roles, strict=False), start=1):
+        for number, (fault, role) in enumerate(zip(faults, cycle(ROLES), strict=False), start=1):
             wait_until_protected(sites)
-            rows_without_files = orders.list_rows_without_files()
+            # One stack's volumes are on two nodes from time to time. A failover may bring them together again.
+            data, database = on_mariadb.volumes
+            if number % len(ROLES) == 1 and data.primary() is database.primary():
+                data.start_move(chance.choice(data.others()))
+                eventually("they are apart", lambda: len({v.primary() for v in on_mariadb.volumes}) == 2, WITHIN_S)
+                wait_until_protected(sites)
             victim = choose_victim(lab, role, chance.choice(chance.choice(sites).volumes), chance)
-            loses_database, loses_uploads = (volume.primary() is victim for volume in orders.volumes)
             began_at = time.monotonic()
             if fault == "power cut":
                 lab.cut_power([victim])
@@ -257,14 +261,35 @@ def test_no_acknowledged_write_is_lost(lab: Cluster, tmp_path: Path) -> None:
                 numbers = set(site.acknowledged)
                 assert not site.list_lost(numbers - checked[site]), f"{site.name}, after the {fault} of the {role}"
                 checked[site] = numbers
-            # A database that keeps running keeps the rows of the requests that got an error.
-            if loses_database or not loses_uploads:
-                assert orders.list_rows_without_files() == rows_without_files
+            assert not orders.list_rows_without_files()
             write_count = sum(map(len, checked.values()))
             print(f"{number}. {fault} of the {role}: writes after {took_s:.0f} s, {write_count} kept", flush=True)  # noqa: T201
 
     for site in sites:
         assert not site.list_lost(site.acknowledged)
+
+
+def test_replication_brings_a_stack_s_volumes_together_with_one_restart(lab: Cluster, tmp_path: Path) -> None:
+    def list_task_ids() -> set[str]:
+        tasks = lab.tasks(everything=True)
+        return {task["id"] for task in tasks if task["service"].startswith("orders.")}
+
+    orders = Orders(lab, "orders", tmp_path)
+    orders.start(replicas=1)
+    database, uploads = orders.volumes
+    database_host = database.primary()
+    assert uploads.primary() is not database_host
+    earlier_task_ids = list_task_ids()
+
+    with writing([orders]):
+        orders.wait_for_writes()
+        orders.start()
+        wait_until_protected([orders])
+
+    assert [volume.primary() for volume in orders.volumes] == [database_host, database_host]
+    assert database.replicas() == uploads.replicas()
+    assert len(list_task_ids() - earlier_task_ids) == 2
+    assert not orders.list_lost(orders.acknowledged)
 
 
 def test_acknowledged_writes_are_lost_without_the_gate(lab: Cluster, tmp_path: Path) -> None:

@@ -35,6 +35,8 @@ class Weakness(StrEnum):
 
     ONE_SERVER = "one-server"
     """All ready tasks of a service are on the server."""
+    APART = "apart"
+    """The server has the files of a database that is on another server."""
     REPLICA_BEHIND = "replica-behind"
     """No available node has a replica that is in sync."""
     MAX_LAG = "max-lag"

@@ -24,6 +24,7 @@ from swarmlet.model.volume_claims import PlacementGroup, is_scratch_volume, writ
 from swarmlet.model.volumes import CopyRole, Volume, VolumeClass
 from swarmlet.model.voting import majority
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.companions import list_file_volumes
 from swarmlet.workloads.controllers.volumes.data_nodes import (
     build_group_request,
     group_volumes_on_node,
@@ -31,6 +32,7 @@ from swarmlet.workloads.controllers.volumes.data_nodes import (
     is_available,
     live_report,
     may_hold_data,
+    node_name,
 )
 from swarmlet.workloads.scheduler import SuccessfulPlacement
 
@@ -79,10 +81,16 @@ class ServerLoss(Struct):
         return max(self.causes, key=lambda cause: list(Weakness).index(cause.weakness), default=None)
 
     @property
+    def is_apart(self) -> bool:
+        """Whether a database outlives its files."""
+        return any(cause.weakness is Weakness.APART for cause in self.causes)
+
+    @property
     def severity(self) -> tuple[object, ...]:
         """A key that is highest for the worst loss. Lost data is worse than any outage."""
         lasting_loss = _rank_write_loss(self.write_loss) if not self.write_loss.kind.is_brief else (0, 0.0)
-        return lasting_loss, max(self.downtime_s.values(), default=0.0), _rank_write_loss(self.write_loss)
+        downtime_s = max(self.downtime_s.values(), default=0.0)
+        return lasting_loss, downtime_s == inf, self.is_apart, downtime_s, _rank_write_loss(self.write_loss)
 
 
 class _Failover(Struct):
@@ -141,9 +149,21 @@ def _predict_loss(inputs: ReconcileInput, impact: ServerImpact, node: NodeId) ->
         loss.downtime_s[service] = DETECTION_S + waits_s.get(service, inf)
         if service not in services_with_data:
             loss.causes.append(Cause(Weakness.ONE_SERVER if service in waits_s else Weakness.NO_PLACE, service))
+    for stack, loss in losses.items():
+        loss.causes += _list_separated_files(inputs, stack, node)
     for loss in losses.values() if loses_quorum else ():
         loss.causes.append(Cause(Weakness.QUORUM))
     return losses
+
+
+def _list_separated_files(inputs: ReconcileInput, stack: StackName, node: NodeId) -> Iterator[Cause]:
+    """Yield a cause for each gated volume on a node whose files a gated database on another node may name."""
+    state = inputs.state
+    gated = [volume for volume in state.volumes_of_stack(stack) if is_gated(state, volume)]
+    for database in gated if len({volume.node for volume in gated}) > 1 else ():
+        for volume in list_file_volumes(state, database):
+            if volume in gated and volume.node == node != database.node:
+                yield Cause(Weakness.APART, f"{volume.name} {node_name(state, database.node)}")
 
 
 def _list_failovers(inputs: ReconcileInput, impact: ServerImpact, node: NodeId) -> Iterator[_Failover]:

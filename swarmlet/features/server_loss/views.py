@@ -9,7 +9,7 @@ from swarmlet.features.backup_records.schedules import advise_destination
 from swarmlet.features.server_loss.outcomes import LostWrites, Outage, Weakness
 from swarmlet.features.server_loss.prediction import ServerLoss, predict_losses
 from swarmlet.features.server_loss.schema import ServerLossView, StackLossView
-from swarmlet.model.dns_names import DNS_NAMES
+from swarmlet.model.dns_names import DNS_NAMES, find_domain
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration, format_name_list
@@ -23,6 +23,7 @@ from swarmlet.workloads.controllers.volumes.data_nodes import is_available, node
 VOTERS_MIN = 3
 _NEXT_STEPS = {
     Weakness.ONE_SERVER: "To keep {subject} up, run its replicas on two servers.",
+    Weakness.APART: "To have both fail over together, run 'swarmlet volume move {subject}'.",
     Weakness.REPLICA_BEHIND: "No replica is in sync yet. See 'swarmlet volume inspect {subject}'.",
     Weakness.MAX_LAG: "Raise 'max_lag' of volume {subject}, which is too short for a failover.",
     Weakness.NO_LEASE: "Deploy the stack of {subject} again, so that its task gets a lease.",
@@ -83,6 +84,9 @@ def _build_server_view(inputs: ReconcileInput, services: Sequence[Service], loss
         outage = f"{subject} until it returns"
     if dependents:
         outage += f", which also affects {format_name_list(dependents)}"
+    summary = f"If {node} is lost, {outage}. {_describe_lost_writes(inputs, loss)}"
+    if loss.is_apart:
+        summary += " The database is on another server, and may keep rows whose files are lost with those seconds."
 
     return ServerLossView(
         node=node,
@@ -93,7 +97,7 @@ def _build_server_view(inputs: ReconcileInput, services: Sequence[Service], loss
         lost_writes=loss.write_loss.kind,
         data_at=loss.write_loss.data_at,
         weakness=loss.cause.weakness if loss.cause else None,
-        summary=f"If {node} is lost, {outage}. {_describe_lost_writes(inputs, loss)}",
+        summary=summary,
     )
 
 
@@ -144,7 +148,7 @@ def _has_dns_failover(inputs: ReconcileInput, services: Sequence[Service]) -> bo
         hosts.update(route.host for route in service.spec.ingress)
     for host in hosts:
         # A host without records of its own gets them from its wildcard.
-        covering = [names[name].value for name in (host, f"*.{host.partition('.')[2]}") if name in names]
+        covering = [stored.value for name, stored in names.items() if find_domain(host, [name])]
         if not any(len(name.addresses) > 1 for name in covering) or any(name.problem for name in covering):
             return False
     return bool(hosts)

@@ -24,15 +24,13 @@ from swarmlet.features.volumes.calls import CONFIRM_WRITES, RECORD_SYNC, Confirm
 from swarmlet.features.volumes.core.confirmation import ReplicaTracker, build_sync_change
 from swarmlet.features.volumes.errors import TransferFailed
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S
-from swarmlet.model.databases import looks_like_database
 from swarmlet.model.gated_volumes import is_gated
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import merge_all
-from swarmlet.model.volume_claims import VolumeUsage, list_written_volumes
 from swarmlet.model.volumes import Volume, VolumeRef
-from swarmlet.workloads.controllers.census import list_services
+from swarmlet.workloads.controllers.volumes.companions import list_file_volumes
 
 CHECK_INTERVAL_S = 0.25
 """How often the record of the replicas is reconsidered while writes wait."""
@@ -207,7 +205,7 @@ class RoundKeeper:
     def _find_own_volume(self, ref: VolumeRef) -> Volume | None:
         """Return a volume if this node is its primary at that epoch."""
         stored = self._state.volumes.get(ref.name)
-        if stored is None or (stored.value.id, stored.value.epoch) != (ref.id, ref.epoch):
+        if stored is None or stored.value.ref != ref:
             return None
         return stored.value if stored.value.node == self._consensus.node_id else None
 
@@ -229,14 +227,15 @@ class RoundKeeper:
         file_refs = set[VolumeRef]()
         for volume, _ in self._find_all(refs):
             if volume.ref not in known:
-                known[volume.ref] = list_file_volumes(state, volume)
+                others = list_file_volumes(state, volume)
+                known[volume.ref] = [other.ref for other in others if other.node == volume.node]
             file_refs.update(known[volume.ref])
         return list(file_refs)
 
     def _plan_changes(self) -> list[SyncChange]:
         """Return the changes that this node's volumes need in the record, and forget the volumes that it has lost."""
         state = self._state
-        volumes = [stored.value for stored in state.volumes.values() if stored.value.node == self._consensus.node_id]
+        volumes = state.volumes_on(self._consensus.node_id)
         tracked = list(self._find_all([volume.ref for volume in volumes]))
         self._trackers = {volume.ref: tracker for volume, tracker in tracked}
 
@@ -269,21 +268,6 @@ class RoundKeeper:
                 steps.append(step)
         if steps:
             await self._consensus.submit(merge_all(steps, steps[0].reason))
-
-
-def list_file_volumes(state: ClusterState, volume: Volume) -> list[VolumeRef]:
-    """Return the volumes beside a database's that only its stack's other services write to. Empty for other volumes."""
-    database_names = set[str]()
-    other_names = set[str]()
-    for service in list_services(state, volume.stack):
-        names = database_names if looks_like_database(service.spec) else other_names
-        names.update(list_written_volumes(state, service))
-    if volume.name not in database_names:
-        return []
-    # The volumes of a database's placement group are in its own round, which must not wait for itself.
-    grouped_names = VolumeUsage(state).group_of(volumes=database_names).volumes
-    others = [state.volumes[name].value for name in other_names.difference(grouped_names) if name in state.volumes]
-    return [other.ref for other in others if other.node == volume.node and other.stack == volume.stack]
 
 
 def _read_boot_time() -> float:

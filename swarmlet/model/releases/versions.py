@@ -52,7 +52,7 @@ GUARDED_BACKUP_FORMAT: Final = 4
 
 FIRST_LEVEL: Final = 1
 """Assumed for a member that has not announced its level yet."""
-SUPPORTED_LEVEL: Final = 5
+SUPPORTED_LEVEL: Final = 6
 """The feature level that this release supports."""
 
 
@@ -158,6 +158,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "DataLoss.spares_confirmed_writes": VersionedFeature(5, "confirmed writes", instead=DowngradeAction.DEFAULT),
     "ReceiverKind.heartbeat": VersionedFeature(5, "a heartbeat"),
     "AlertRule.dns-not-following": VersionedFeature(5, "DNS failover"),
+    "VolumeOperation.converts_on_target": VersionedFeature(6, "a conversion on another node"),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 

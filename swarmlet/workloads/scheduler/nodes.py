@@ -47,6 +47,8 @@ class PlacementRequest(Struct, frozen=True):
 
     The task can run only where all its volumes are, so with more than one such node it cannot run at all.
     """
+    companion_nodes: frozenset[NodeId] = frozenset()
+    """The nodes with the volumes that should fail over together with the task's new ones."""
     group_refusals: Mapping[NodeId, str] = field(default_factory=dict)
     """The nodes that are ruled out, each with a reason, because they do not suit the task's placement group.
 

@@ -143,6 +143,19 @@ def _score_task_count(
     return NodeScorer(count, explain, (topology_key,))
 
 
+# Volumes that should fail over together
+
+
+def joint_failover(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
+    """Prefer the nodes with the other replicated volumes of the task's stack."""
+    nodes = request.companion_nodes
+    if nodes:
+        yield NodeScorer(
+            lambda node: float(node.id not in nodes),
+            lambda node: f"{'has' if node.id in nodes else 'lacks'} its stack's other replicated volumes",
+        )
+
+
 # Proximity, in a cluster whose nodes are far apart
 
 
@@ -277,6 +290,7 @@ SCORES = (
     topology_spread,
     fewest_tasks_of_service,
     zone_spread,
+    joint_failover,
     data_proximity,
     stack_proximity,
     most_allocated,

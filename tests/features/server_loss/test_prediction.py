@@ -20,8 +20,10 @@ from tests.workloads.controllers.controllers_builders import FakeCluster, a_serv
 from tests.workloads.controllers.volume_builders import (
     PATH,
     VOLUME,
+    begin_move,
     deploy,
     deployed,
+    finish_move,
     lose,
     mounting,
     on,
@@ -148,6 +150,23 @@ def test_replica_in_sync_takes_over_and_the_guarantee_has_its_exceptions() -> No
     assert "WebSockets, published ports, writes during a GET and background work" in view.summary
 
 
+@pytest.mark.parametrize("database_node", ["n1", "n2"])
+def test_files_away_from_their_database_are_named_with_the_move(database_node: str) -> None:
+    database = stateful(LOGS, name="postgres", volume_options={"web_logs": VolumeOptions(replicas=2)})
+    cluster = replicated(database)
+    begin_move(cluster, ["web_logs"])
+    cluster.settle()
+    finish_move(cluster, database_node)
+    cluster.settle()
+    add_replica(cluster, "web_logs")
+
+    view = predict(cluster)
+
+    is_apart = database_node == "n1"
+    assert ("may keep rows whose files are lost" in view.summary) is is_apart
+    assert ("'swarmlet volume move web_data n1'" in view.next_step) is is_apart
+
+
 def test_volume_without_the_gate_fails_over_to_any_recent_replica() -> None:
     cluster = replicated(confirms_writes=False)
     add_replica(cluster, is_in_sync=False)
@@ -252,6 +271,7 @@ def test_address_is_mentioned_unless_a_floating_ip_can_move() -> None:
     [
         ("shop.example.org", 2, "", True),
         ("*.example.org", 2, "", True),
+        ("*.org", 2, "", True),
         ("shop.example.org", 1, "", False),
         ("shop.example.org", 2, "the provider refused the token", False),
         ("blog.example.org", 2, "", False),

@@ -17,6 +17,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import VolumeClaim, VolumeUsage
 from swarmlet.model.volumes import MANAGED_CLASSES, VOLUMES, OperationKind, Volume, VolumeOperation
+from swarmlet.workloads.controllers.volumes.companions import choose_conversion_node
 from swarmlet.workloads.controllers.volumes.data_nodes import is_data_lost
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
@@ -150,13 +151,17 @@ class _Comparison:
         for fault in find_faults(self._snapshot.reconcile_input, volume):
             if fault.kind in UNAVAILABLE_KINDS:
                 return {"action": "wait", "reason": fault.advice}
-        return {"action": "convert" if volume.name in self._conversions else "keep"}
+        return self._describe_conversion(volume) if volume.name in self._conversions else {"action": "keep"}
+
+    def _describe_conversion(self, volume: Volume) -> dict[str, Any]:
+        inputs = replace(self._snapshot.reconcile_input, state=self._after)
+        target = choose_conversion_node(inputs, self._usage, volume)
+        return {"action": "convert", "target": self._snapshot.node_name(target)}
 
     def _describe_operation(self, volume: Volume, operation: VolumeOperation) -> dict[str, Any]:
         """Return the fields of the view for a volume on which the change starts an operation."""
-        is_conversion = operation.kind is OperationKind.MOVE and operation.source == operation.target
         fields: dict[str, Any] = {
-            "action": "convert" if is_conversion else OPERATION_ACTIONS[operation.kind],
+            "action": "convert" if operation.converts_to_btrfs else OPERATION_ACTIONS[operation.kind],
             "target": self._snapshot.node_name(operation.target),
         }
 

@@ -17,6 +17,7 @@ from swarmlet.model.objects import NODES, NodeStatus
 from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, tasks_using
 from swarmlet.model.volumes import CopyRole, OperationKind, OperationStep, Volume, VolumeOperation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.companions import find_destination, list_other_companions
 from swarmlet.workloads.controllers.volumes.data_nodes import (
     find_refusals,
     group_volumes_on_node,
@@ -130,7 +131,12 @@ def _start_failover(
     if not suitable:
         return f"its services cannot run on {node_name(state, untried[0])}, which {refusals[untried[0]]}"
 
-    target = max(suitable, key=lambda node: _rank_replicas(inputs, node, volumes))
+    # Companions choose by the same reports, or follow the one that has chosen.
+    companions = list_other_companions(state, first.stack, group)
+    destinations = {find_destination(state, companion) for companion in companions}
+    target = max(
+        suitable, key=lambda node: (node in destinations, _rank_replicas(inputs, node, [*volumes, *companions]))
+    )
     reason = f"{node_name(state, first.node)} was lost"
     started = start_operation(
         state, OperationKind.FAILOVER, volumes, inputs.now, target=target, step=OperationStep.STOPPING, reason=reason

@@ -11,6 +11,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, find_initializing_volumes, is_scratch_volume
 from swarmlet.model.volumes import CopyRole, OperationKind, Volume, VolumeClass, VolumeRef
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.volumes.companions import choose_conversion_node, list_other_companions
 from swarmlet.workloads.controllers.volumes.data_nodes import (
     absence_s,
     find_refusals,
@@ -178,10 +179,11 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
         target = ranked[0]
         reason = f"{node_name(state, source)} is draining"
     else:
-        target = source  # a conversion to btrfs is a move within one node
+        target = source if failures else choose_conversion_node(inputs, VolumeUsage(state), volumes[0])
         reason = "it needs btrfs"
 
-    started = start_operation(state, OperationKind.MOVE, volumes, inputs.now, target=target, reason=reason)
+    fields = {"target": target, "reason": reason, "converts_on_target": not is_leaving and target != source}
+    started = start_operation(state, OperationKind.MOVE, volumes, inputs.now, **fields)
     decisions.transactions.append(started.transaction)
     return True
 
@@ -251,13 +253,23 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
     copies_per_node = Counter[NodeId]()
     for stored in state.volumes.values():
         copies_per_node.update((stored.value.node, *stored.value.replica_nodes))
+    # Companions with the same replica nodes are still together after a failover.
+    companion_nodes = set[NodeId]()
+    for companion in list_other_companions(state, volumes[0].stack, group):
+        companion_nodes.update(companion.replica_nodes if companion.node == primary else (companion.node,))
 
-    def rank(node: NodeId) -> tuple[bool, bool, int, str]:
+    def rank(node: NodeId) -> tuple[bool, bool, bool, int, str]:
         # A node without room for the services is a last resort: it protects the data, but cannot take over.
         zones = {zone_of(inputs, holder) for holder in (primary, *chosen)}
         refuses_services = bool(refusals[node])
         is_zone_taken = zone_of(inputs, node) in zones
-        return refuses_services, is_zone_taken, copies_per_node[node], node_name(state, node)
+        return (
+            refuses_services,
+            is_zone_taken,
+            node not in companion_nodes,
+            copies_per_node[node],
+            node_name(state, node),
+        )
 
     while candidates and len(chosen) < count:
         best = min(candidates, key=rank)

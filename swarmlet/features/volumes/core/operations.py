@@ -194,9 +194,8 @@ def are_volumes_readable(state: ClusterState) -> bool:
 
 
 def class_after(operation: VolumeOperation, volume: Volume) -> VolumeClass:
-    """Return a volume's class after an operation. A move within one node converts it to btrfs."""
-    is_conversion = operation.kind is OperationKind.MOVE and operation.source == operation.target
-    return VolumeClass.BTRFS if is_conversion else volume.volume_class
+    """Return a volume's class after an operation."""
+    return VolumeClass.BTRFS if operation.converts_to_btrfs else volume.volume_class
 
 
 def _find_changes(state: ClusterState, operation: VolumeOperation, volume: Volume) -> dict[str, object]:

@@ -249,7 +249,9 @@ class TaskPlacer:
         self, plan: Plan, missing_task: MissingTask, request: PlacementRequest, volume_needs: VolumeNeeds
     ) -> _PlacementResults:
         """Place a task whose volumes do not exist yet, on a node that also suits all tasks that will share them."""
-        results = self._schedule(plan, [missing_task], replace(request, group_refusals=volume_needs.refusals))
+        companion_nodes = self._volumes.find_companion_nodes(volume_needs)
+        request_with_volumes = replace(request, group_refusals=volume_needs.refusals, companion_nodes=companion_nodes)
+        results = self._schedule(plan, [missing_task], request_with_volumes)
         self._add_creations(plan, results, volume_needs)
 
         # If every node is ruled out for the group of tasks that share the volumes, say so. The failure would otherwise

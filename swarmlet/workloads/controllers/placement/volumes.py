@@ -27,6 +27,7 @@ from swarmlet.model.volume_claims import (
     is_node_local,
 )
 from swarmlet.model.volumes import Volume, VolumeClass, VolumeRef
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.nodes.records import build_placement_request
 from swarmlet.workloads.controllers.placement.groups import group_refusals
 from swarmlet.workloads.controllers.placement.reservations import CapacityReservations
@@ -36,6 +37,7 @@ from swarmlet.workloads.controllers.view.pods import PodKey
 from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord
 from swarmlet.workloads.controllers.view.volumes import excludes_earlier_writers
 from swarmlet.workloads.controllers.volumes import waits
+from swarmlet.workloads.controllers.volumes.companions import find_destination, list_companion_names
 from swarmlet.workloads.controllers.volumes.provisioning import build_volume
 from swarmlet.workloads.controllers.volumes.writers import find_earlier_writer
 from swarmlet.workloads.scheduler import PlacementRequest
@@ -63,12 +65,13 @@ class VolumeAssigner:
         self._view = view
         self._reservations = reservations
         self._pod_nodes = pods
-        self._assigned_in_this_pass: set[str] = set()
-        """The names and host paths of the new volumes for which this pass has already chosen a node."""
+        self._assigned_in_this_pass: dict[str, NodeId] = {}
+        """The nodes that this pass has already chosen for new volumes, by their names and host paths."""
         # Cache these lookups. All replicas of a service may be in one placement group, and computing it again for each
         # replica would take quadratic time.
         self._group_of = cache(view.volumes.usage.group_of)
         self._host_paths = cache(self._find_host_paths)
+        self._companion_names = cache(lambda stack: list_companion_names(view.state, list_services(view.state, stack)))
 
     def needs_of(self, plan: Plan, missing_task: MissingTask) -> VolumeNeeds | None:
         """Return the volume requirements of a new task, or None if it cannot be created in this pass.
@@ -132,12 +135,21 @@ class VolumeAssigner:
             return needs
 
         # None of the task's own volumes has a node yet, so the rest of its group restricts the choice.
-        if self._assigned_in_this_pass & self._host_paths(group):
+        if self._assigned_in_this_pass.keys() & self._host_paths(group):
             return None  # this pass has just chosen a node for one of the group's host paths; the next pass continues
         if wait_reason := self._restrict_to_group(needs):
             self._report_wait(plan, missing_task, wait_reason)
             return None
         return needs
+
+    def find_companion_nodes(self, needs: VolumeNeeds) -> frozenset[NodeId]:
+        """Return the nodes of the volumes that should fail over together with a task's new ones."""
+        names = self._companion_names(needs.service.stack)
+        if names.isdisjoint(needs.group.volumes):
+            return frozenset()
+        nodes = {find_destination(self._view.state, volume) for volume in self._find_assigned(names)}
+        nodes.update(self._assigned_in_this_pass[name] for name in names if name in self._assigned_in_this_pass)
+        return frozenset(nodes)
 
     def _report_wait(self, plan: Plan, missing_task: MissingTask, reason: str) -> None:
         """Add the reason why a task cannot be created yet to its service's problem report."""
@@ -169,9 +181,9 @@ class VolumeAssigner:
                 # The volume is new or holds no data yet, so it is created on the task's node.
                 volumes[name] = build_volume(needs.service, claim, node, self._view.now)
                 step = step.merge(build_write(volumes[name], stored))
-                self._assigned_in_this_pass.add(name)
+                self._assigned_in_this_pass[name] = node
                 if claim.host_path:
-                    self._assigned_in_this_pass.add(claim.host_path)
+                    self._assigned_in_this_pass[claim.host_path] = node
 
         # If other replicas must share these new volumes' node (the placement group), keep room for them there.
         is_first_of_group = not needs.assigned and len(needs.group.replicas) > 1

@@ -25,6 +25,7 @@ from swarmlet.model.volume_claims import (
     volume_problem,
 )
 from swarmlet.model.volumes import (
+    SURVIVING_COPIES,
     Delivery,
     OperationKind,
     OperationStep,
@@ -47,7 +48,7 @@ def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float)
     `claim` is one mount of one of the service's replicas, with the name of the volume behind it.
     """
     mount = claim.mount
-    options = _declared_options(service, claim) or VolumeOptions()
+    options = find_declared_options(service, claim) or VolumeOptions()
     if mount.volume_class is VolumeClass.LOCAL:
         volume_class = options.volume_class  # the settings choose between a plain volume and btrfs
     else:
@@ -74,7 +75,7 @@ def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float)
     )
 
 
-def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | None:
+def find_declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | None:
     """Return the storage settings that the service declares for a mount's volume, or None.
 
     An anonymous volume inherits them from the service's named volumes. Applications often keep their data in the
@@ -92,7 +93,7 @@ def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | N
         if not mount.read_only and options is not None and options.volume_class is VolumeClass.BTRFS:
             btrfs_options.append(options)
     if not btrfs_options:
-        return VolumeOptions(replicas=2) if spec.replicates_anonymous_volumes else None
+        return VolumeOptions(replicas=SURVIVING_COPIES) if spec.replicates_anonymous_volumes else None
     most_replicated = max(btrfs_options, key=lambda options: options.replicas)
 
     # The named volume's size, opt-outs and backup settings are not inherited. A size limit implies btrfs, so without
@@ -131,7 +132,7 @@ def list_pending_conversions(state: ClusterState, services: Iterable[Service]) -
                 stored = state.volumes.get(claim.name)
                 if stored is None or not _may_declare_options(service, claim, stored.value):
                     continue
-                options = _declared_options(service, claim)
+                options = find_declared_options(service, claim)
                 is_declared_btrfs = options is not None and options.volume_class is VolumeClass.BTRFS
                 if is_declared_btrfs and stored.value.volume_class is VolumeClass.LOCAL:
                     names.add(claim.name)
@@ -161,7 +162,7 @@ def sync_volume_options(state: ClusterState, usage: VolumeUsage, written_keys: C
             claims_by_volume[claim.name].append(claim)
             has_options_already = declared_options.get(claim.name) is not None
             if not has_options_already and _may_declare_options(service, claim, stored.value):
-                declared_options[claim.name] = _declared_options(service, claim)
+                declared_options[claim.name] = find_declared_options(service, claim)
 
     # Update each volume that differs from what its mounts declare.
     for name, volume_claims in claims_by_volume.items():

@@ -1,0 +1,155 @@
+"""A stack's volumes with confirmed writes are kept on one node, so that its database cannot outlive its files."""
+
+import pytest
+
+from swarmlet.features.volumes.core.failover import start_failovers
+from swarmlet.features.volumes.core.maintenance import maintain_volumes
+from swarmlet.features.volumes.core.operations import build_success
+from swarmlet.features.volumes.core.progress import Decisions
+from swarmlet.model.observed import Liveness
+from swarmlet.model.service.placement import Placement, ServiceAffinity
+from swarmlet.model.spec import VolumeMode
+from swarmlet.model.volumes import VolumeClass, VolumeOptions
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from tests.workloads.controllers.controllers_builders import FakeCluster
+from tests.workloads.controllers.volume_builders import VOLUME, deploy, on, report, stateful, volume, where
+
+NAMES = ("web_rows", "web_files")
+
+
+def describe_shop(options=None, memory_mib=0, **app_fields):
+    services = []
+    for service, name in zip(("postgres", "app"), NAMES, strict=True):
+        mount = VOLUME.model_copy(update={"source": name})
+        declared = {name: options} if options else {}
+        fields = app_fields if service == "app" else {}
+        services.append(stateful(mount, memory_mib=memory_mib, name=service, volume_options=declared, **fields))
+    return services
+
+
+def list_nodes(cluster):
+    return [volume(cluster, name).node for name in NAMES]
+
+
+def decide(cluster, decider):
+    decisions = Decisions()
+    decider(ReconcileInput(cluster.state, cluster.observed, cluster.now, voters=frozenset(cluster.nodes)), decisions)
+    assert not decisions.faults
+    for transaction in decisions.transactions:
+        assert cluster.commit(transaction)
+
+
+def report_primaries(cluster):
+    for name in NAMES:
+        report(cluster, volume(cluster, name).node, name)
+
+
+def list_targets(cluster):
+    return [cluster.state.operation_of(volume(cluster, name)).target for name in NAMES]
+
+
+@pytest.mark.parametrize(
+    ("options", "memory_mib", "node_count"),
+    [
+        (VolumeOptions(replicas=2), 0, 1),
+        (VolumeOptions(replicas=2), 3000, 2),
+        (VolumeOptions(replicas=2, confirms_writes=False), 0, 2),
+        (None, 0, 2),
+    ],
+    ids=["gated", "no room", "not gated", "plain"],
+)
+def test_new_volumes_share_a_node_if_they_are_gated_and_fit(options, memory_mib, node_count):
+    cluster = FakeCluster.of("n1", "n2", "n3")
+
+    deploy(cluster, *describe_shop(options, memory_mib))
+
+    assert len(set(list_nodes(cluster))) == node_count
+
+
+def test_volume_that_is_added_later_joins_the_others():
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    database, app = describe_shop(VolumeOptions(replicas=2))
+    deploy(cluster, database)
+
+    deploy(cluster, database, app)
+
+    assert len(set(list_nodes(cluster))) == 1
+
+
+def test_replicas_with_a_volume_each_are_still_spread():
+    cluster = FakeCluster.of("n1", "n2", "n3")
+
+    deploy(cluster, *describe_shop(VolumeOptions(replicas=2), replicas=3, volume_mode=VolumeMode.PER_REPLICA))
+
+    assert sorted(where(cluster)) == ["n1", "n2", "n3"]
+
+
+def start_conversion(memory_mib=0, level=None, **app_fields):
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    deploy(cluster, *describe_shop(None, memory_mib))
+    nodes = list_nodes(cluster)
+    assert nodes[0] != nodes[1]
+    if level:
+        cluster.level = level
+    if app_fields.get("placement") == "pinned":
+        app_fields["placement"] = on(nodes[1])
+    deploy(cluster, *describe_shop(VolumeOptions(replicas=2), memory_mib, **app_fields))
+    report_primaries(cluster)
+    decide(cluster, maintain_volumes)
+    return cluster, nodes
+
+
+def test_conversion_brings_the_files_to_their_database():
+    cluster, (database_node, _) = start_conversion()
+
+    for name in NAMES:
+        assert cluster.commit(build_success(cluster.state, cluster.state.operation_of(volume(cluster, name)), 0))
+
+    assert list_nodes(cluster) == [database_node, database_node]
+    assert {volume(cluster, name).volume_class for name in NAMES} == {VolumeClass.BTRFS}
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        {"memory_mib": 3000},
+        {"level": 5},
+        {"placement": "pinned"},
+        {"placement": Placement(affinities=(ServiceAffinity(service="web.postgres", anti=True, required=False),))},
+    ],
+    ids=["no room", "older nodes", "constraint", "preference"],
+)
+def test_conversion_stays_on_its_node_for_a_reason(obstacle):
+    cluster, nodes = start_conversion(**obstacle)
+
+    assert list_targets(cluster) == nodes
+
+
+def test_replica_is_built_beside_that_of_the_other_volume():
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    deploy(cluster, *describe_shop(VolumeOptions(replicas=2)))
+    report_primaries(cluster)
+    last_node = max(set(cluster.nodes) - set(list_nodes(cluster)))
+    assert cluster.commit(cluster.state.volumes["web_rows"].build_update(replica_nodes=(last_node,)))
+
+    decide(cluster, maintain_volumes)
+
+    assert volume(cluster, "web_files").replica_nodes == (last_node,)
+
+
+def test_volumes_fail_over_to_one_node_although_each_is_newest_on_another():
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    deploy(cluster, *describe_shop(VolumeOptions(replicas=3)))
+    primary, _ = list_nodes(cluster)
+    others = tuple(sorted(set(cluster.nodes) - {primary}))
+    for name, newest_node in zip(NAMES, others, strict=True):
+        assert cluster.commit(cluster.state.volumes[name].build_update(replica_nodes=others, synced_replicas=others))
+        for node in others:
+            report(cluster, node, name, role="replica", sync_sequence=7 + (node == newest_node))
+    cluster.set_liveness(primary, Liveness.DEAD)
+    cluster.settle()
+    cluster.leap(100)
+
+    decide(cluster, start_failovers)
+
+    assert len(set(list_targets(cluster))) == 1
