@@ -169,7 +169,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         ends_at = time.thread_time() + (1.5 if self.path == "/" else 0.3)
         while time.thread_time() < ends_at: pass
-        time.sleep(int(os.environ["HANG_S"]))
+        time.sleep(int(os.environ["HANG_S"]) if self.path == "/" else 0)
         self.send_response(200)
         self.end_headers()
 http.server.ThreadingHTTPServer(("", 8000), Handler).serve_forever()
