@@ -25,6 +25,9 @@ STOP_TIMEOUT_S = 10.0
 JOB_TIMEOUT_S = 6 * 3600.0
 """For jobs that report no progress and take time in proportion to the volume, such as deleting or hashing it."""
 QUICK_JOB_TIMEOUT_S = 300.0
+IDLE_CONNECTIONS_MAX = 6
+IDLE_S = 10.0
+"""How long a connection is kept for the next job, which then saves the helper a fork. Each holds a process."""
 
 
 class Job:
@@ -36,6 +39,13 @@ class Job:
         self._stdin = stdin
         self._stdout = stdout
         self._loop = asyncio.get_running_loop()
+        self._reply = b""
+        self._is_interrupted = False
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether the job has exited by itself, so that nothing else is under way on its connection."""
+        return bool(self._reply) and not self._is_interrupted
 
     async def read(self) -> bytes:
         """Return the next chunk of output, or nothing at its end."""
@@ -63,17 +73,19 @@ class Job:
 
     async def wait_for_status(self) -> tuple[int, str]:
         """Wait for the job to exit, and return its exit status and the start of its standard error."""
-        reply = b""
-        with suppress(ConnectionError):
-            reply = await self._loop.sock_recv(self._control, MESSAGE_BYTES_MAX)
+        if not self._reply:
+            with suppress(ConnectionError):
+                self._reply = await self._loop.sock_recv(self._control, MESSAGE_BYTES_MAX)
+        reply = self._reply
         status, errors = json.loads(reply) if reply else (-1, "the volume helper stopped: see 'swarmlet doctor'")
         return status, errors
 
     async def interrupt(self) -> None:
         """Send SIGINT to the job if it still runs, and wait for its exit."""
+        self._is_interrupted = True
         with suppress(OSError):
             await self._loop.sock_sendall(self._control, INTERRUPT_MESSAGE)
-            await self._loop.sock_recv(self._control, MESSAGE_BYTES_MAX)
+            await self.wait_for_status()
 
     async def stop(self) -> None:
         """Kill the job if it still runs, and wait until it can no longer write."""
@@ -96,13 +108,15 @@ class HelperClient:
         """Holds this end of a socket pair to a child helper, which exits when the socket is closed."""
         self._connecting = asyncio.Lock()
         self._is_closed = False
+        self._idle: dict[socket.socket, asyncio.TimerHandle] = {}
+        """The connections without a job, oldest first, each with the timer that closes it."""
 
     @asynccontextmanager
     async def start(self, operation: str, **arguments: Any) -> AsyncIterator[Job]:
         """Start a job, and kill it when the block ends."""
         with ExitStack() as sockets:
             try:
-                control = sockets.enter_context(await self._connect())
+                control = sockets.enter_context(self._take_idle() or await self._connect())
                 # The job gets one end of each socket pair, which is sent with the request and then closed here.
                 stdin, job_stdin = map(sockets.enter_context, socket.socketpair())
                 stdout, job_stdout = map(sockets.enter_context, socket.socketpair())
@@ -118,7 +132,10 @@ class HelperClient:
             try:
                 yield job
             finally:
-                await job.stop()
+                if job.is_reusable:
+                    self._keep_idle(control.dup())
+                else:
+                    await job.stop()
 
     async def run(self, operation: str, *, timeout_s: float = QUICK_JOB_TIMEOUT_S, **arguments: Any) -> str:
         """Run a job that takes no input, and return the start of its output."""
@@ -137,7 +154,32 @@ class HelperClient:
         """Stop the helper if it is this process's child. A request that still arrives does not start it again."""
         async with self._connecting:
             self._is_closed = True
+            for control in list(self._idle):
+                self._close_idle(control)
             await self._stop_child()
+
+    def _keep_idle(self, control: socket.socket) -> None:
+        self._idle[control] = asyncio.get_running_loop().call_later(IDLE_S, self._close_idle, control)
+        if self._is_closed or len(self._idle) > IDLE_CONNECTIONS_MAX:
+            self._close_idle(control)
+
+    def _take_idle(self) -> socket.socket | None:
+        """Return the newest idle connection whose helper is still there."""
+        while self._idle:
+            control, timer = self._idle.popitem()
+            timer.cancel()
+            try:
+                control.recv(1)  # returns only if the helper has closed the connection
+            except BlockingIOError:
+                return control
+            except ConnectionError:
+                pass
+            control.close()
+        return None
+
+    def _close_idle(self, control: socket.socket) -> None:
+        self._idle.pop(control).cancel()
+        control.close()
 
     async def _stop_child(self) -> None:
         """Tell a child helper to exit by closing its socket, and wait for a limited time until it has."""

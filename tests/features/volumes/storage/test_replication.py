@@ -2,11 +2,13 @@
 
 import os
 import shutil
+import signal
 import struct
 from pathlib import Path
 
 import pytest
 
+from lab.cluster import eventually
 from swarmlet.features.volumes import copying
 from swarmlet.features.volumes.errors import CopyMissing, StorageError
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
@@ -185,6 +187,7 @@ async def test_the_pool_is_mounted_after_a_reboot_grows_and_stays_allocated(stor
 
     assert await larger.mount_path(FIRST) == path and (path / "rows").read_bytes() == b"monday"
     assert (await larger.measure(ID)).capacity_bytes == capacity_bytes + 64 * MIB
+    await larger.close()
     run("fstrim", pool, check=False)
     assert image.stat().st_blocks * 512 >= 320 * MIB
     assert {"nodev", "nosuid"} <= set(run("findmnt", "-no", "OPTIONS", pool).split(","))
@@ -327,3 +330,39 @@ async def test_a_hostile_stream_reaches_nothing_outside_its_new_snapshot(
     assert victim.read_bytes() == b"intact" and not (replica / "planted").exists()
     await send(file, (make_file, {name: b"rows", inode: one}), write_to("rows"))
     assert await promote_and_read(other) == b"hacked", "the encoding is valid, so the attacks failed for other reasons"
+
+
+def list_helper_processes(store: VolumeStore) -> set[int]:
+    """Return the helper's server and the processes that serve its connections."""
+    server = store.helper._child.pid
+    return {server, *map(int, Path(f"/proc/{server}/task/{server}/children").read_text().split())}
+
+
+async def test_rounds_reuse_the_helper_s_processes_and_leak_no_descriptors(
+    store: VolumeStore, other: VolumeStore
+) -> None:
+    def count_descriptors() -> dict[int, int]:
+        pids = list_helper_processes(store) | list_helper_processes(other)
+        return {pid: len(list(Path(f"/proc/{pid}/fd").iterdir())) for pid in pids}
+
+    await create(store, REPLICATED, rows=b"monday")
+    await replicate(store, other)
+    earlier_counts = count_descriptors()
+
+    for _ in range(10):
+        await replicate(store, other)
+
+    assert len(earlier_counts) > 2 and count_descriptors() == earlier_counts
+
+
+async def test_a_round_follows_the_death_of_the_helper_s_idle_processes(store: VolumeStore, other: VolumeStore) -> None:
+    path = await create(store, REPLICATED, rows=b"monday")
+    await replicate(store, other)
+    for pid in list_helper_processes(other) - {other.helper._child.pid}:
+        os.kill(pid, signal.SIGKILL)
+    eventually("only the server is left", lambda: len(list_helper_processes(other)) == 1)
+    (path / "rows").write_bytes(b"tuesday")
+
+    await replicate(store, other)
+
+    assert await promote_and_read(other) == b"tuesday"

@@ -227,6 +227,8 @@ async def test_the_forecast_follows_the_measured_rate_after_a_restart(
     await take(store, "first")
     await store.delete_snapshot(ID, "first")
 
-    measured = await VolumeStore(store.directory).forecast_snapshots([FIRST])
+    restarted = VolumeStore(store.directory)
+    measured = await restarted.forecast_snapshots([FIRST])
+    await restarted.close()
 
     assert measured.duration_s < 1024 <= unmeasured.duration_s

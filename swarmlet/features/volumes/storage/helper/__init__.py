@@ -4,8 +4,9 @@ It runs only the operations in `operations.OPERATIONS`, and only on trees below 
 It also freezes and limits the cgroups of containers, and stages their host paths. It uses nothing but the standard
 library and forks for each request, so that a job starts within milliseconds.
 
-A request is one packet on a new connection: `{"operation": …, "arguments": …}`, with the descriptors of the job's
+A request is one packet on a connection: `{"operation": …, "arguments": …}`, with the descriptors of the job's
 standard input and output. The response is `[exit status, error output]`. Closing the connection kills the job.
+After the response, the connection takes another request.
 """
 
 SOCKET_NAME = "helper.sock"

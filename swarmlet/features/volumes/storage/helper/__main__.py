@@ -15,14 +15,13 @@ from pathlib import Path
 
 from swarmlet.features.volumes.storage.helper import INTERRUPT_MESSAGE, MESSAGE_BYTES_MAX, Refused
 from swarmlet.features.volumes.storage.helper.linux import fork
-from swarmlet.features.volumes.storage.helper.operations import OPERATIONS
+from swarmlet.features.volumes.storage.helper.operations import OPERATIONS, SHORTCUTS
 
-REQUEST_TIMEOUT_S = 10.0
 ERROR_BYTES_MAX = 1500
 
 
 def serve(directory: Path, is_child: bool) -> None:
-    """Accept requests from this user, and handle each in a process of its own.
+    """Accept connections from this user, and serve each connection in a process of its own.
 
     `is_child` says that the agent has started this server, which then exits when the agent does.
     """
@@ -41,18 +40,41 @@ def serve(directory: Path, is_child: bool) -> None:
             # SO_PEERCRED returns a `struct ucred` of 12 bytes: the client's process id, user id and group id.
             _, client_uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             if client_uid == os.geteuid():
-                fork(lambda: _supervise(directory, connection))
+                fork(lambda: _serve_connection(directory, connection))
 
 
-def _supervise(directory: Path, connection: socket.socket) -> None:
-    """Run one job, interrupt it on request, kill it if the client leaves, and report how it ended."""
+def _serve_connection(directory: Path, connection: socket.socket) -> None:
+    """Run one job after another and report how each has ended, until the client leaves."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    connection.settimeout(REQUEST_TIMEOUT_S)
-    # A request comes with two descriptors: the job's standard input and its standard output.
-    request, streams, _, _ = socket.recv_fds(connection, MESSAGE_BYTES_MAX, 2)
-    if len(streams) != 2:
-        return
+    while True:
+        # A request comes with two descriptors: the job's standard input and its standard output.
+        request, streams = b"", list[int]()
+        with suppress(OSError):
+            request, streams, _, _ = socket.recv_fds(connection, MESSAGE_BYTES_MAX, 2)
+        if len(streams) != 2:
+            return
+        outcome = _try_shortcut(directory, request)
+        if outcome is None:
+            outcome = _supervise(directory, connection, request, streams)
+        else:
+            for descriptor in streams:
+                os.close(descriptor)
+        with suppress(OSError):
+            connection.send(json.dumps(outcome).encode())
 
+
+def _try_shortcut(directory: Path, request: bytes) -> tuple[int, str] | None:
+    """Return the exit status and the errors of a request's shortcut, or None if the request needs a job."""
+    try:
+        fields = json.loads(request)
+        shortcut = SHORTCUTS.get(fields["operation"])
+        return (0, "") if shortcut and shortcut(directory, **fields["arguments"]) else None
+    except Exception as error:  # noqa: BLE001 - the message is the result, as it is for a job
+        return 1, str(error)[:ERROR_BYTES_MAX]
+
+
+def _supervise(directory: Path, connection: socket.socket, request: bytes, streams: list[int]) -> tuple[int, str]:
+    """Run one job, interrupt it on request, kill it if the client leaves, and return its exit status and errors."""
     stderr_reader, stderr_writer = os.pipe()
     job_pid = fork(lambda: _run_job(directory, request, [*streams, stderr_writer]))
     # The job makes this call too. Whichever comes first, its process group exists before it may have to be killed.
@@ -78,9 +100,8 @@ def _supervise(directory: Path, connection: socket.socket) -> None:
         else:
             break  # the pipe has ended, so the job's last process has exited
 
-    status = os.waitstatus_to_exitcode(os.waitpid(job_pid, 0)[1])
-    with suppress(OSError):
-        connection.send(json.dumps([status, errors.decode(errors="replace")]).encode())
+    os.close(stderr_reader)
+    return os.waitstatus_to_exitcode(os.waitpid(job_pid, 0)[1]), errors.decode(errors="replace")
 
 
 def _wants_interruption(connection: socket.socket) -> bool:

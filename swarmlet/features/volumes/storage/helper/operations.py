@@ -3,6 +3,9 @@
 Every operation gets the volumes directory as its first argument. A request names trees, never paths or program
 arguments; `restic`, `freezer`, `inspector`, `sandbox` and `staging` are the exceptions. A tree's files are in
 `VOLUME/TREE/data`.
+
+Starting that process is most of the cost of a round of replication. `SHORTCUTS` do the usual case of its operations
+without one. Nothing can kill a shortcut, so it never waits for a lock, and leaves every other case to the operation.
 """
 
 import fcntl
@@ -67,9 +70,15 @@ from swarmlet.features.volumes.storage.helper.pool import mount_pool
 from swarmlet.features.volumes.storage.helper.restic import run_restic
 from swarmlet.features.volumes.storage.helper.sandbox import run_in_sandbox
 from swarmlet.features.volumes.storage.helper.staging import hold_staged
+from swarmlet.features.volumes.storage.helper.subvolumes import (
+    SUBVOLUME_INODE,
+    create_snapshot,
+    delete_subvolume,
+    has_nested_subvolumes,
+    is_received_snapshot,
+    open_directory,
+)
 
-SUBVOLUME_INODE = 256
-"""The inode number of the root directory of every btrfs subvolume."""
 RSYNC_OPTIONS = (
     *("--recursive", "--links", "--perms", "--times", "--owner", "--group", "--devices", "--specials", "--numeric-ids"),
     *("--hard-links", "--acls", "--xattrs", "--sparse", "--delete"),
@@ -221,8 +230,8 @@ def _delete_subvolumes(path: Path) -> None:
     """Delete a btrfs subvolume, or else make all subvolumes below the path writable so that rm can delete them."""
     if path.stat().st_ino == SUBVOLUME_INODE:
         try:
-            run("btrfs", "subvolume", "delete", path)
-        except Refused:
+            delete_subvolume(path)
+        except OSError:
             pass  # it has nested subvolumes, so fall back to making them writable
         else:
             return
@@ -396,11 +405,11 @@ def _take_snapshot(directory: Path, source: str, tree: str, is_writable: bool) -
     original = _resolve_data(directory, source, must_be_btrfs=True)
     data = _prepare_subvolume(directory, tree)
     _empty_tree(data.parent)
-    run("btrfs", "subvolume", "snapshot", *([] if is_writable else ["-r"]), original, data)  # commits to disk
-    # List the subvolumes inside the original. The snapshot lacks their files, so it must not count as complete.
-    if nested_listing := run("btrfs", "subvolume", "list", "-o", original):
+    create_snapshot(original, data, is_writable=is_writable)
+    # The snapshot lacks the files of the subvolumes inside the original, so it must not count as complete.
+    if has_nested_subvolumes(original):
         # Each line ends with a path such as VOLUME/TREE/data/NAME, of which users know only NAME.
-        first_line = nested_listing.splitlines()[0]
+        first_line, _, _ = run("btrfs", "subvolume", "list", "-o", original).partition("\n")
         _, _, name = first_line.partition("/data/")
         raise Refused(f"{name!r} is a nested btrfs subvolume, which snapshots omit: replace it with a plain directory")
 
@@ -482,12 +491,63 @@ def _check_received(directory: Path, tree: str) -> None:
     """Verify that `btrfs receive` has left exactly one finished snapshot in a tree, and sync it to disk."""
     data = _resolve_data(directory, tree, must_be_btrfs=True)
     is_only_entry = list(data.parent.iterdir()) == [data]
-    details = run("btrfs", "subvolume", "show", data) if is_only_entry else ""
-    # btrfs sets the received UUID and the read-only flag only at the end of a stream.
-    if not (re.search(r"(?m)^\tReceived UUID:\s+\w", details) and re.search(r"(?m)^\tFlags:\s+readonly", details)):
+    if not (is_only_entry and is_received_snapshot(data)):
         raise Refused("the stream did not contain exactly one complete snapshot")
     sync_file_system(data)
 
+
+# Shortcuts, which return whether they have done the operation's work
+
+
+def _snapshot_into_new_tree(directory: Path, source: str, tree: str, is_writable: bool) -> bool:
+    original = _resolve_data(directory, source, must_be_btrfs=True)
+    data = _resolve_data(directory, tree, must_be_btrfs=True)
+    try:
+        data.parent.mkdir()
+    except OSError:
+        return False
+    with open_directory(data.parent) as tree_directory:
+        if not _try_lock(tree_directory):
+            return False
+        create_snapshot(original, data, is_writable=is_writable)
+    return not has_nested_subvolumes(original)
+
+
+def _remove_subvolume(directory: Path, tree: str) -> bool:
+    if not tree.startswith(POOL_NAME):
+        return False
+    path = _resolve(directory, tree)
+    try:
+        with open_directory(path) as tree_directory:
+            if not _try_lock(tree_directory):
+                return False
+            delete_subvolume(path / "data")
+            path.rmdir()
+    except OSError:
+        return False
+    with suppress(OSError):  # succeeds after the volume's last tree
+        path.parent.rmdir()
+    return True
+
+
+def _check_received_at_once(directory: Path, tree: str) -> bool:
+    _check_received(directory, tree)
+    return True
+
+
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+SHORTCUTS: dict[str, Callable[..., bool]] = {
+    "snapshot": _snapshot_into_new_tree,
+    "remove": _remove_subvolume,
+    "check-received": _check_received_at_once,
+}
 
 OPERATIONS: dict[str, Callable[..., str | None]] = {
     "measure": _measure,
