@@ -21,6 +21,7 @@ MAIN_BENCHMARKS = (
     "fleet",
     "syncs",
     "volumes",
+    "confirm",
     "undo",
     "adopt",
     "rehearsal",
