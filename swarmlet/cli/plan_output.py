@@ -33,7 +33,7 @@ VOLUME_ACTIONS = {
     "keep": "kept{on}",
     "release": "no longer used, and kept{on}{size} until 'swarmlet volume rm {name}'",
     "move": "moves from {node} to {target}{size}",
-    "convert": "is copied to btrfs on {target}{size}, which restarts its services once",
+    "convert": "is copied to btrfs{where}{size}, which restarts its services once",
     "restore": "gets other content on {target}; the old content{size} {reason}",
     "snapshot": "gets a snapshot{on}{size}",
     "promote": "fails over from {node} to {target}; {loss}",
@@ -88,6 +88,9 @@ def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequenc
         text = template.format(
             sent=sent_text,
             **volume.model_dump(),
+            where=f" on {volume.node}"
+            if volume.target in ("", volume.node)
+            else f" from {volume.node} to {volume.target}",
             on=f" on {volume.node}" if volume.node else "",
             size="" if volume.used_bytes is None else f" (last measured at {format_size(volume.used_bytes)})",
             loss=loss,

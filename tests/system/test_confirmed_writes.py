@@ -30,7 +30,8 @@ PARTITION_COUNT = int(os.environ.get("SWARMLET_GATE_PARTITIONS", "2"))
 SEED = int(os.environ.get("SWARMLET_GATE_SEED", "1"))
 APPLICATIONS = Path(__file__).parent / "applications"
 WITHIN_S = 300.0
-WRITE_PAUSE_S = 0.3
+WRITE_PAUSE_S = 1.0
+BURST_WRITE_COUNT = 12
 ROLES = ("primary", "replica", "primary", "leader", "entrance")
 LOGIN = "Basic " + b64encode(b"ada:sesame-789").decode()
 STARTING = {"interval": "30s", "start_period": "5m", "start_interval": "2s"}
@@ -60,8 +61,9 @@ class Site(Stack):
         self.deploy(services, **dict.fromkeys(self.volume_names, declared))
 
     def request(self, agent: Agent, method: str, path: str, body: str | None = None) -> str:
+        login = {} if method == "GET" else {"Authorization": LOGIN}  # checking the password is most of Gitea's work
         with closing(http.client.HTTPConnection(agent.host.address, 80, timeout=35)) as connection:
-            connection.request(method, path, body, {"Host": f"{self.name}.internal", "Authorization": LOGIN})
+            connection.request(method, path, body, {"Host": f"{self.name}.internal", **login})
             response = connection.getresponse()
             text = response.read().decode()
         if response.status >= http.HTTPStatus.MULTIPLE_CHOICES:
@@ -181,12 +183,12 @@ def lab(tmp_path: Path) -> Iterator[Cluster]:
 
 
 @contextmanager
-def writing(sites: Sequence[Site]) -> Iterator[None]:
+def writing(sites: Sequence[Site], pause_s: float = WRITE_PAUSE_S, *, awaits_responses: bool = True) -> Iterator[None]:
     """Keep writing to each site through each node."""
     stop = threading.Event()
 
     def write(site: Site, agent: Agent) -> None:
-        while not stop.wait(WRITE_PAUSE_S):
+        while not stop.wait(pause_s):
             with suppress(OSError, http.client.HTTPException, ApiFailure):
                 site.write(agent)
 
@@ -195,14 +197,15 @@ def writing(sites: Sequence[Site]) -> Iterator[None]:
             for agent in site.cluster.agents:
                 writer = threading.Thread(target=write, args=(site, agent))
                 writer.start()
-                writers.callback(writer.join)
+                if awaits_responses:
+                    writers.callback(writer.join)
         writers.callback(stop.set)
         yield
 
 
 def wait_until_protected(sites: Sequence[Site]) -> None:
     for site in sites:
-        site.wait_for_writes()
+        site.wait_for_writes(1)
     for site in sites:
         for volume in site.volumes:
             volume.wait_until_settled(replicas=1)
@@ -242,14 +245,16 @@ def test_no_acknowledged_write_is_lost(lab: Cluster, tmp_path: Path) -> None:
                 eventually("they are apart", lambda: len({v.primary() for v in on_mariadb.volumes}) == 2, WITHIN_S)
                 wait_until_protected(sites)
             victim = choose_victim(lab, role, chance.choice(chance.choice(sites).volumes), chance)
-            began_at = time.monotonic()
-            if fault == "power cut":
-                lab.cut_power([victim])
-            else:
-                host_of(victim).cut()
+            with writing(sites, pause_s=0.01, awaits_responses=False):  # so that the fault meets rounds at every stage
+                orders.wait_for_writes(BURST_WRITE_COUNT)
+                began_at = time.monotonic()
+                if fault == "power cut":
+                    lab.cut_power([victim])
+                else:
+                    host_of(victim).cut()
             time.sleep(1)  # for the responses that are already on their way
             for site in sites:
-                site.wait_for_writes()
+                site.wait_for_writes(3)
             took_s = time.monotonic() - began_at
 
             if fault == "power cut":
@@ -266,7 +271,26 @@ def test_no_acknowledged_write_is_lost(lab: Cluster, tmp_path: Path) -> None:
             print(f"{number}. {fault} of the {role}: writes after {took_s:.0f} s, {write_count} kept", flush=True)  # noqa: T201
 
     for site in sites:
-        assert not site.list_lost(site.acknowledged)
+        assert not site.list_lost(set(site.acknowledged))
+
+
+def test_writes_without_a_replica_survive_a_power_cut_of_the_primary(lab: Cluster, tmp_path: Path) -> None:
+    orders = Orders(lab, "orders", tmp_path)
+    orders.start()
+    uploads = orders.volume("uploads")
+    with writing([orders]):
+        wait_until_protected([orders])
+        primary, [replica] = uploads.primary(), uploads.replicas()
+        lab.cut_power([replica])
+        time.sleep(1)
+        orders.wait_for_writes(20)
+        lab.cut_power([primary])
+
+    for agent in (primary, replica):
+        boot(lab, agent)
+    lab.wait_formed(WITHIN_S)
+
+    assert not orders.list_lost(orders.acknowledged)
 
 
 def test_replication_brings_a_stack_s_volumes_together_with_one_restart(lab: Cluster, tmp_path: Path) -> None:

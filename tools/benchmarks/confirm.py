@@ -29,10 +29,10 @@ from lab.volumes import SETTLED_WITHIN_S, Volume, boot, volume_cluster, volumes_
 
 ADDED_BAR_MS, ROUND_TRIPS_BAR, THROUGHPUT_BAR, FAILOVER_BAR_S, DRIFT_BAR = 100.0, 2, 0.7, 40.0, 1.15
 WRITER_COUNT = 32
-SOAK_WRITER_COUNT = 4
+SOAK_WRITER_COUNT = 2
 SOAK_PART_COUNT = 6
 THINK_S = 0.2
-"""The pause of a single writer. Without it, each write would wait for the end of the previous one's round."""
+"""A visitor's pause between two writes. Without it, each would wait for the end of the previous one's round."""
 DISTANT_RTT_MS = 50.0
 PASSWORD = "shop-password"
 STANDBY = "synchronous standby"
@@ -233,7 +233,7 @@ def soak(lab: Cluster, minutes: int) -> list[Row]:
     unprotected_count = 0
 
     async def write_for_a_minute() -> list[list[float]]:
-        return await asyncio.gather(*(send_requests(shop, shop.safe, SOAK_WRITER_COUNT, 60) for shop in shops))
+        return await asyncio.gather(*(send_requests(shop, shop.safe, SOAK_WRITER_COUNT, 60, THINK_S) for shop in shops))
 
     for minute in range(1, minutes + 1):
         postgres_ms, sqlite_ms = asyncio.run(write_for_a_minute())

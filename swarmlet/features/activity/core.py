@@ -235,8 +235,10 @@ def _derive_volumes(state: ClusterState) -> Iterator[Activity]:
         if not operation.is_finished or operation.is_cancelled or operation.kind is OperationKind.SNAPSHOT:
             continue
         action = "deletion" if operation.kind is OperationKind.DELETE else operation.kind
+        if operation.converts_to_btrfs:
+            action = "conversion to btrfs"
         text = f"the {action} of {', '.join(ref.name for ref in operation.volumes)}"
-        if operation.kind in (OperationKind.MOVE, OperationKind.FAILOVER):
+        if operation.kind in (OperationKind.MOVE, OperationKind.FAILOVER) and operation.source != operation.target:
             text += f" from {_name_node(state, operation.source)} to {_name_node(state, operation.target)}"
 
         is_failure = operation.step is OperationStep.FAILED

@@ -42,9 +42,14 @@ class HeartbeatSender:
             self._term.spawn(self._call(receiver))
 
     def list_problems(self) -> list[str]:
-        """Return a message for each receiver whose last call has failed."""
+        """Return a message for each receiver whose last call has failed, and for an incident that stops the calls."""
         receivers = self._term.state.tables[RECEIVERS].objects
         self._failures = {name: error for name, error in self._failures.items() if name in receivers}
+        if incident := self._schedule.stopped_by:
+            return [
+                f"the heartbeat has stopped for the critical alert {incident.rule}, so its monitor cannot report "
+                "another failure: if that alert will last, see `swarmlet alert silence add --help`"
+            ]
         return [
             f"the heartbeat does not reach {name} ({error}): run `swarmlet alert receiver test {name}`"
             for name, error in self._failures.items()

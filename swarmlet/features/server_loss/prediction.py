@@ -144,6 +144,8 @@ def _predict_loss(inputs: ReconcileInput, impact: ServerImpact, node: NodeId) ->
         for stack in set(map(stack_of, failover.group.services)) if volumes else ():
             losses[stack].write_losses += [_find_write_loss(inputs, volume) for volume in volumes]
             losses[stack].causes += filter(None, [failover.obstacle])
+    for volume in _list_last_replicas(inputs, node):
+        losses[volume.stack].write_losses.append(_find_loss_since_backup(inputs, volume, node))
     for service in sorted(down_services):
         loss = losses[stack_of(service)]
         loss.downtime_s[service] = DETECTION_S + waits_s.get(service, inf)
@@ -154,6 +156,15 @@ def _predict_loss(inputs: ReconcileInput, impact: ServerImpact, node: NodeId) ->
     for loss in losses.values() if loses_quorum else ():
         loss.causes.append(Cause(Weakness.QUORUM))
     return losses
+
+
+def _list_last_replicas(inputs: ReconcileInput, node: NodeId) -> Iterator[Volume]:
+    """Yield the volumes whose primary is away, and of which a node has the only replica that is left."""
+    for stored in inputs.state.volumes.values():
+        volume = stored.value
+        is_last_copy = node in volume.replica_nodes and not is_available(inputs, volume.node)
+        if is_last_copy and _map_replica_times(inputs, volume).keys() == {node}:
+            yield volume
 
 
 def _list_separated_files(inputs: ReconcileInput, stack: StackName, node: NodeId) -> Iterator[Cause]:
@@ -280,10 +291,13 @@ def _find_write_loss(inputs: ReconcileInput, volume: Volume) -> WriteLoss:
         return WriteLoss(LostWrites.UNCONFIRMED if is_gated(inputs.state, volume) else LostWrites.LAST_SECONDS)
     if replica_times := _map_replica_times(inputs, volume):
         return WriteLoss(LostWrites.SINCE_REPLICA, max(replica_times.values()))
+    return _find_loss_since_backup(inputs, volume, volume.node)
 
+
+def _find_loss_since_backup(inputs: ReconcileInput, volume: Volume, lost_node: NodeId) -> WriteLoss:
     record = inputs.state.tables[VOLUME_BACKUPS].objects.get(volume.name)
     for backup in reversed(record.value.backups_of(volume.id) if record else ()):
-        other_nodes = [node for node in backup.nodes if node != volume.node and is_available(inputs, node)]
+        other_nodes = [node for node in backup.nodes if node != lost_node and is_available(inputs, node)]
         is_off_site = NO_NODE in backup.copies
         if (is_off_site or other_nodes) and not backup.doubt:
             return WriteLoss(LostWrites.SINCE_BACKUP, backup.created_at)

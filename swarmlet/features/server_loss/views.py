@@ -24,7 +24,7 @@ VOTERS_MIN = 3
 _NEXT_STEPS = {
     Weakness.ONE_SERVER: "To keep {subject} up, run its replicas on two servers.",
     Weakness.APART: "To have both fail over together, run 'swarmlet volume move {subject}'.",
-    Weakness.REPLICA_BEHIND: "No replica is in sync yet. See 'swarmlet volume inspect {subject}'.",
+    Weakness.REPLICA_BEHIND: "No replica is in sync. See 'swarmlet volume inspect {subject}'.",
     Weakness.MAX_LAG: "Raise 'max_lag' of volume {subject}, which is too short for a failover.",
     Weakness.NO_LEASE: "Deploy the stack of {subject} again, so that its task gets a lease.",
     Weakness.NO_PLACE: "Make room for {subject} on another server, or relax its placement rules.",
@@ -52,7 +52,7 @@ def _build_view(
         sentences = [servers[0].summary]
         next_step = _choose_next_step(inputs, stack, services, losses[0])
     if len(servers) > 1:
-        sentences.append(f"It also depends on {format_name_list([server.node for server in servers[1:]])}.")
+        sentences.append(f"{stack} also depends on {format_name_list([server.node for server in servers[1:]])}.")
 
     is_public = any(service.spec.ingress or service.spec.template.published_ports for service in services)
     is_down_anyway = bool(servers) and servers[0].outage is Outage.UNTIL_RETURN
@@ -84,7 +84,8 @@ def _build_server_view(inputs: ReconcileInput, services: Sequence[Service], loss
         outage = f"{subject} until it returns"
     if dependents:
         outage += f", which also affects {format_name_list(dependents)}"
-    summary = f"If {node} is lost, {outage}. {_describe_lost_writes(inputs, loss)}"
+    condition = f"If {node} is lost" if is_available(inputs, loss.node) else f"Without {node}, which is away"
+    summary = f"{condition}, {outage}. {_describe_lost_writes(inputs, loss)}"
     if loss.is_apart:
         summary += " The database is on another server, and may keep rows whose files are lost with those seconds."
 

@@ -86,7 +86,9 @@ class VolumesComponent(AgentComponent):
         self._points = PointTaker(cluster.consensus, cluster.network, self._copies, sets)
         self._collector = SnapshotCollector(cluster.consensus, self._copies, self._points)
         self._space = SnapshotSpace(cluster.consensus, self._copies, self._copy_space)
-        self._rounds = RoundKeeper(cluster.consensus, cluster.membership, cluster.network, self._copies.is_current)
+        self._rounds = RoundKeeper(
+            cluster.consensus, cluster.membership, cluster.network, self._store, self._copies.is_current
+        )
         self._gate = GateServer(cluster.consensus, cluster.network, self._copies.is_current)
         # It registers its RPC handlers.
         VolumeServer(cluster.consensus, cluster.network, self._copies, self._space, self._rounds)

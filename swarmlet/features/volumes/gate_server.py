@@ -3,13 +3,12 @@
 import asyncio
 import os
 import time
-from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 
 from swarmlet._util.channel import run_all, run_with_background
 from swarmlet._util.task_scope import TaskScope
-from swarmlet._util.waiting import subscribe_to_signals
+from swarmlet._util.waiting import wait_until
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
 from swarmlet.dataplane.host.privileges import find_data_plane_uid
@@ -17,7 +16,8 @@ from swarmlet.dataplane.protocol import confirmations
 from swarmlet.dataplane.protocol.messages import read_messages, write_message
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import CONFIRM_WRITES, ConfirmRequest
-from swarmlet.features.volumes.rounds import WritesNotConfirmed
+from swarmlet.features.volumes.core.confirmation import group_by_primary
+from swarmlet.features.volumes.rounds import MOVED, WritesNotConfirmed
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volumes import VolumeRef
 
@@ -64,9 +64,11 @@ class GateServer:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 await self._is_current.wait()
-                refs_by_node = self._group_by_primary(refs)
+                refs_by_node = group_by_primary(self._consensus.replica.state, refs)
+                if refs_by_node is None:
+                    return MOVED
                 asking = run_all(*(self._ask(node, group, began_at) for node, group in refs_by_node.items()))
-                await run_with_background(asking, self._fail_when_moved(refs))
+                await run_with_background(asking, self._fail_when_moved(refs, refs_by_node))
         except WritesNotConfirmed as error:
             return str(error)
         except RemoteError as error:
@@ -76,22 +78,10 @@ class GateServer:
             return "a server with its data does not answer"
         return ""
 
-    def _group_by_primary(self, refs: Sequence[VolumeRef]) -> dict[NodeId, list[VolumeRef]]:
-        """Return the volumes by node. Raises `WritesNotConfirmed` if a write may have gone to an earlier copy."""
-        refs_by_node = defaultdict[NodeId, list[VolumeRef]](list)
-        for ref in refs:
-            stored = self._consensus.replica.state.volumes.get(ref.name)
-            if stored is None or stored.value.ref != ref:
-                raise WritesNotConfirmed("its data has moved meanwhile")
-            refs_by_node[stored.value.node].append(ref)
-        return refs_by_node
-
-    async def _fail_when_moved(self, refs: Sequence[VolumeRef]) -> None:
-        with subscribe_to_signals(self._consensus.replica.changed) as changed:
-            while True:
-                changed.clear()
-                self._group_by_primary(refs)
-                await changed.wait()
+    async def _fail_when_moved(self, refs: Sequence[VolumeRef], asked: Mapping[NodeId, Sequence[VolumeRef]]) -> None:
+        replica = self._consensus.replica
+        await wait_until(lambda: group_by_primary(replica.state, refs) != asked, replica.changed)
+        raise WritesNotConfirmed(MOVED)
 
     async def _ask(self, node: NodeId, refs: Sequence[VolumeRef], began_at: float) -> None:
         """Have a primary confirm its writes, and wait for its agent if that is restarting."""

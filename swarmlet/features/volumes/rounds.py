@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from math import inf
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -24,6 +25,7 @@ from swarmlet.features.volumes.calls import CONFIRM_WRITES, RECORD_SYNC, Confirm
 from swarmlet.features.volumes.core.confirmation import ReplicaTracker, build_sync_change
 from swarmlet.features.volumes.errors import TransferFailed
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S
+from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.gated_volumes import is_gated
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
@@ -34,6 +36,7 @@ from swarmlet.workloads.controllers.volumes.companions import list_file_volumes
 
 CHECK_INTERVAL_S = 0.25
 """How often the record of the replicas is reconsidered while writes wait."""
+MOVED = "its data has moved meanwhile"
 
 log = structlog.get_logger()
 
@@ -83,6 +86,14 @@ class Round:
             self._keeper.record_round(self._node, self._refs, self._began_at)
 
 
+class _SharedSync:
+    """The last sync of a volume, which serves all writes that were waiting when it began."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.began_at = -inf
+
+
 class RoundKeeper:
     """Times the rounds of this node's primaries, and serves `CONFIRM_WRITES` and, on the leader, `RECORD_SYNC`.
 
@@ -90,11 +101,18 @@ class RoundKeeper:
     """
 
     def __init__(
-        self, consensus: Consensus, membership: Memberlist, network: PeerNetwork, is_current: asyncio.Event
+        self,
+        consensus: Consensus,
+        membership: Memberlist,
+        network: PeerNetwork,
+        store: VolumeStore,
+        is_current: asyncio.Event,
     ) -> None:
         self._consensus = consensus
         self._membership = membership
+        self._store = store
         self._is_current = is_current
+        self._syncs: WeakValueDictionary[VolumeRef, _SharedSync] = WeakValueDictionary()
         self._trackers: dict[VolumeRef, ReplicaTracker] = {}
         self._rounds: WeakValueDictionary[tuple[NodeId, str], Round] = WeakValueDictionary()
         self._open_fetches = Counter[tuple[VolumeRef, NodeId]]()
@@ -180,10 +198,23 @@ class RoundKeeper:
                 for refs in (first_refs, later_refs):
                     self._request([ref for ref in refs if not self._is_confirmed([ref], requested_at)])
                     await self._wait_until_confirmed(refs, requested_at)
+                await self._sync_unreplicated(request.volumes, requested_at)
         except TimeoutError:
             raise WritesNotConfirmed("no replica of its data has answered in time") from None
         if not all(map(self._find_own_volume, request.volumes)):
-            raise WritesNotConfirmed("its data has moved meanwhile")
+            raise WritesNotConfirmed(MOVED)
+
+    async def _sync_unreplicated(self, refs: Sequence[VolumeRef], requested_at: float) -> None:
+        """Put the writes that no replica has on this node's disk, where they outlast a power cut."""
+        for volume, tracker in list(self._find_all(refs)):
+            if tracker.has_round(requested_at) or not volume.is_provisioned:
+                continue
+            shared = self._syncs.setdefault(volume.ref, _SharedSync())
+            async with shared.lock:
+                if shared.began_at < requested_at:
+                    began_at = time.monotonic()
+                    await self._store.sync(volume.ref)
+                    shared.began_at = began_at
 
     def _request(self, refs: Sequence[VolumeRef]) -> None:
         for volume, tracker in self._find_all(refs):

@@ -167,6 +167,16 @@ def test_files_away_from_their_database_are_named_with_the_move(database_node: s
     assert ("'swarmlet volume move web_data n1'" in view.next_step) is is_apart
 
 
+def test_while_the_primary_is_away_its_replica_is_the_last_copy() -> None:
+    cluster = replicated()
+
+    lose(cluster)
+
+    servers = {server.node: server for server in predict(cluster).servers}
+    assert servers["n3"].lost_writes is LostWrites.ALL
+    assert servers["n2"].summary.startswith("Without n2, which is away, ")
+
+
 def test_volume_without_the_gate_fails_over_to_any_recent_replica() -> None:
     cluster = replicated(confirms_writes=False)
     add_replica(cluster, is_in_sync=False)

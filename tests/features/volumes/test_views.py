@@ -242,6 +242,20 @@ def test_a_lost_node_is_reported_with_the_next_command() -> None:
     assert unprotected.startswith("Nothing is backed up")
 
 
+@pytest.mark.parametrize("is_in_sync", [True, False])
+def test_a_volume_that_will_fail_over_by_itself_advises_no_command(is_in_sync: bool) -> None:
+    cluster = deployed(stateful(volume_options={"web_data": VolumeOptions(replicas=2)}))
+    replicas = {"replica_nodes": ("n3",), "synced_replicas": ("n3",) if is_in_sync else ()}
+    assert cluster.commit(cluster.state.volumes["web_data"].build_update(**replicas))
+    report(cluster, "n3", role="replica", synced_at=cluster.now)
+
+    lose(cluster)
+
+    problem = volume_problems(snapshot_of(cluster), ADMIN)[0]
+    assert problem.endswith("wait until it has failed over to n3, which needs no command") is is_in_sync
+    assert ("swarmlet volume promote" in problem) is not is_in_sync
+
+
 def test_a_lost_volume_with_a_backup_gets_one_command_that_restores_it() -> None:
     cluster = running()
     backups = (a_backup(volume(cluster).id, 1),)

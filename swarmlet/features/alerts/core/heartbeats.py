@@ -28,6 +28,8 @@ class HeartbeatSchedule:
         self._began_at = now
         self._due_at: dict[AlertReceiver, float] = {}
         """A receiver that is set again is a new key, and so is called at once."""
+        self.stopped_by: Incident | None = None
+        """The incident for which the last evaluation has withheld the calls."""
 
     def take_due(
         self,
@@ -42,8 +44,10 @@ class HeartbeatSchedule:
         self._due_at = {receiver: self._due_at.get(receiver, now) for receiver in receivers}
 
         open_incidents = [incident for incident in incidents if incident.resolved_at is None]
-        for incident in open_incidents:
+        self.stopped_by = None
+        for incident in open_incidents if receivers else ():
             if incident.severity is AlertSeverity.CRITICAL and not find_silence(state, incident, unix_now):
+                self.stopped_by = incident
                 return []
 
         if now - self._began_at < NEW_LEADER_S:

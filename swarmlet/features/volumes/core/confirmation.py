@@ -12,13 +12,14 @@ Only such a replica is promoted unasked, so a failover loses no confirmed write.
 - A former primary gets no confirmation. Its promoted replica fetches no round, and the leader refuses its changes.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from math import inf
 
+from swarmlet.features.volumes.core.operations import find_origins
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.model.volumes import Volume, VolumeRef
+from swarmlet.model.volumes import OperationKind, Volume, VolumeRef
 
 ABSENT_WAIT_S = 2.0
 """How long writes wait for a replica whose node is suspected, or that is not in sync yet."""
@@ -55,6 +56,10 @@ class ReplicaTracker:
     def is_confirmed(self, volume: Volume, requested_at: float) -> bool:
         """Return whether the writes from before a request may be acknowledged."""
         return all(self._began_at.get(node, -inf) >= requested_at for node in self.list_awaited(volume))
+
+    def has_round(self, requested_at: float) -> bool:
+        """Return whether a round has the writes from before a request. If not, they may be only in this node's RAM."""
+        return any(began_at >= requested_at for began_at in self._began_at.values())
 
     def list_awaited(self, volume: Volume) -> set[NodeId]:
         """Return the replicas that must have a write before it is confirmed."""
@@ -103,6 +108,27 @@ class ReplicaTracker:
 
     def _get_candidates(self, volume: Volume) -> dict[NodeId, float]:
         return self._candidates if volume.sync_generation == self._generation else {}
+
+
+def group_by_primary(state: ClusterState, refs: Sequence[VolumeRef]) -> dict[NodeId, list[VolumeRef]] | None:
+    """Return the nodes that must confirm the writes since some epochs, each with its volumes at their present epochs.
+
+    A move keeps every write, unless its source has restarted since. That node is therefore asked too. Return None after
+    any other change of an epoch, since a write may have gone to the earlier copy.
+    """
+    refs_by_node = dict[NodeId, list[VolumeRef]]()
+    for ref in refs:
+        stored = state.volumes.get(ref.name)
+        if stored is None:
+            return None
+        volume = stored.value
+        if volume.ref != ref:
+            origin = find_origins(state).get(volume.id)
+            if origin is None or origin.kind is not OperationKind.MOVE or ref not in origin.volumes:
+                return None
+            refs_by_node.setdefault(origin.source, [])
+        refs_by_node.setdefault(volume.node, []).append(volume.ref)
+    return refs_by_node
 
 
 def build_sync_change(

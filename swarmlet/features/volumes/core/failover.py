@@ -8,13 +8,14 @@ tried once per outage; after that the volume waits for its primary or for an ope
 """
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from swarmlet.features.volumes.core.operations import build_failure, start_operation
 from swarmlet.features.volumes.core.progress import Decisions
 from swarmlet.model.gated_volumes import list_promotable_nodes
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NO_NODE, NodeId
 from swarmlet.model.objects import NODES, NodeStatus
-from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, tasks_using
+from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, tasks_using, writes_to
 from swarmlet.model.volumes import CopyRole, OperationKind, OperationStep, Volume, VolumeOperation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.companions import find_destination, list_other_companions
@@ -28,6 +29,13 @@ from swarmlet.workloads.controllers.volumes.data_nodes import (
     node_name,
 )
 from swarmlet.workloads.controllers.volumes.provisioning import find_failures
+
+
+class _Choice(NamedTuple):
+    """The target of a failover, or why there is none."""
+
+    node: NodeId = NO_NODE
+    obstacle: str = ""
 
 
 def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:
@@ -66,6 +74,20 @@ def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:
                 decisions.problems.append(f"volume {name} has lost its primary and cannot fail over: {obstacle}")
 
 
+def find_automatic_target(inputs: ReconcileInput, volume: Volume) -> NodeId:
+    """Return the node to which a volume whose primary is lost fails over without a person; empty if there is none."""
+    state = inputs.state
+    group = VolumeUsage(state).group_of(volumes=(volume.name,))
+    volumes = group_volumes_on_node(state, group, volume.node)
+    for task in tasks_using(state, group.volumes):
+        # Nothing is certain to stop such a writer, so the failover waits for a person.
+        if task.may_start and not task.template.needs_lease and any(writes_to(task, other.id) for other in volumes):
+            return NO_NODE
+    if operation := state.operation_of(volume):
+        return operation.target if operation.kind is OperationKind.FAILOVER else NO_NODE
+    return _choose_target(inputs, group, volumes).node if volume in volumes else NO_NODE
+
+
 def _needs_failover(inputs: ReconcileInput, volume: Volume) -> bool:
     # A host that was told to reboot returns with all its data, whereas a replica lacks the last writes.
     if inputs.state.is_rebooting(volume.node):
@@ -96,6 +118,16 @@ def _start_failover(
     inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume], decisions: Decisions
 ) -> str:
     """Start the failover of a group, or return why it has to wait."""
+    target, obstacle = _choose_target(inputs, group, volumes)
+    if not obstacle:
+        reason = f"{node_name(inputs.state, volumes[0].node)} was lost"
+        fields = {"target": target, "step": OperationStep.STOPPING, "reason": reason}
+        started = start_operation(inputs.state, OperationKind.FAILOVER, volumes, inputs.now, **fields)
+        decisions.transactions.append(started.transaction)
+    return obstacle
+
+
+def _choose_target(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume]) -> _Choice:
     state = inputs.state
     first = volumes[0]
     next_step = f"bring {node_name(state, first.node)} back, or see 'swarmlet volume inspect {first.name}'"
@@ -104,32 +136,34 @@ def _start_failover(
         # The services need all these volumes on one node, so the group fails over as a whole or not at all. A volume
         # holds it back if it has no replica, or if its own primary is still usable.
         if not volume.replica_nodes or not _needs_failover(inputs, volume):
-            return f"it must stay beside volume {volume.name}: {next_step}"
+            return _Choice(obstacle=f"it must stay beside volume {volume.name}: {next_step}")
 
     nodes_with_all_replicas = []
     for node in first.replica_nodes:
         if all(has_role(inputs, node, volume, CopyRole.REPLICA) for volume in volumes):
             nodes_with_all_replicas.append(node)
     if not nodes_with_all_replicas:
-        return f"no available node has a current replica: {next_step}"
+        return _Choice(obstacle=f"no available node has a current replica: {next_step}")
 
     for volume in volumes:
         promotable_nodes = list_promotable_nodes(state, volume)
         nodes_with_all_replicas = [node for node in nodes_with_all_replicas if node in promotable_nodes]
     if not nodes_with_all_replicas:
-        return f"no available replica is in sync, so a failover would lose acknowledged writes: {next_step}"
+        cause = "no available replica is in sync, so a failover would lose acknowledged writes"
+        return _Choice(obstacle=f"{cause}: {next_step}")
 
     # Each node is tried only once per outage.
     attempts = _find_attempts(inputs, first)
     tried = {attempt.target for attempt in attempts}
     untried = [node for node in nodes_with_all_replicas if node not in tried]
     if not untried:
-        return attempts[-1].error  # every candidate has failed, so report the last failure
+        return _Choice(obstacle=attempts[-1].error)  # every candidate has failed, so report the last failure
     refusals = find_refusals(inputs, group)
     # The refusal is empty for a node that can run the group's services.
     suitable = [node for node in untried if not refusals[node]]
     if not suitable:
-        return f"its services cannot run on {node_name(state, untried[0])}, which {refusals[untried[0]]}"
+        node = untried[0]
+        return _Choice(obstacle=f"its services cannot run on {node_name(state, node)}, which {refusals[node]}")
 
     # Companions choose by the same reports, or follow the one that has chosen.
     companions = list_other_companions(state, first.stack, group)
@@ -137,12 +171,7 @@ def _start_failover(
     target = max(
         suitable, key=lambda node: (node in destinations, _rank_replicas(inputs, node, [*volumes, *companions]))
     )
-    reason = f"{node_name(state, first.node)} was lost"
-    started = start_operation(
-        state, OperationKind.FAILOVER, volumes, inputs.now, target=target, step=OperationStep.STOPPING, reason=reason
-    )
-    decisions.transactions.append(started.transaction)
-    return ""
+    return _Choice(target)
 
 
 def _find_attempts(inputs: ReconcileInput, volume: Volume) -> list[VolumeOperation]:

@@ -6,6 +6,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from swarmlet.errors import escape_unprintable
+from swarmlet.features.volumes.core.failover import find_automatic_target
 from swarmlet.features.volumes.core.operations import describe_operation
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.gated_volumes import list_promotable_nodes
@@ -112,6 +113,8 @@ def find_faults(
                 f"Other writes since {format_time(loss.since, 'second')}, such as those of background work, may be lost"
             )
         advice = f"if {former} returns, its data is kept as a snapshot, which 'swarmlet status' reports"
+        if absence_s(inputs, loss.former_node) is None:
+            advice = f"'swarmlet volume ls --snapshots' lists any data that {former} has kept"
         faults.append(VolumeFault(FaultKind.WRITES_LOST, summary, advice))
     return faults
 
@@ -125,9 +128,9 @@ def describe_diverged_data(inputs: ReconcileInput, volume: Volume) -> Iterator[s
             if find_snapshot_kind(info.name) is SnapshotKind.DIVERGED and info.name not in volume.restored_divergences:
                 yield (
                     f"{node_name(inputs.state, node)} has returned with writes that volume {name} may lack, up to "
-                    f"{format_time(info.created_at, 'second')}. Go back to them with 'swarmlet restore --volume {name} "
-                    f"--from {info.name}', or delete them with 'swarmlet volume rm {name} --snapshot {info.name} "
-                    "--force'."
+                    f"{format_time(info.created_at, 'second')}. If you do not need them, run 'swarmlet volume rm "
+                    f"{name} --snapshot {info.name} --force'. To go back to them, which undoes all later writes, run "
+                    f"'swarmlet restore --volume {name} --from {info.name}'."
                 )
 
 
@@ -255,6 +258,8 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
         remedies = [f"bring {node} back", *remedies] if is_member else [*remedies, removal_advice]
         if _is_being_restored(inputs.state, volume):
             remedies = ["its backup is being restored, see 'swarmlet backup ls'"]
+        elif target := find_automatic_target(inputs, volume):
+            remedies = [f"wait until it has failed over to {node_name(inputs.state, target)}, which needs no command"]
         yield VolumeFault(FaultKind.NODE_LOST, summary, ", or ".join(remedies))
     elif is_missing(inputs, volume):
         advice = ", or ".join([f"check that the disk with volumes.dir is mounted on {node}", *remedies])

@@ -178,6 +178,11 @@ class VolumeStore:
         """Wait until the disk counts deleted plain snapshots as free, which it does once its journal is written."""
         await self._disk.call(sync_file_system, self.directory)
 
+    async def sync(self, ref: VolumeRef) -> None:
+        """Write a primary copy's buffered data to disk."""
+        async with self._open_for_reading(ref, None) as tree:
+            await self.helper.run("sync", tree=self._disk.locate(ref.id, tree))
+
     async def limit_size(self, ref: VolumeRef, size_bytes: int, *, is_confined: bool) -> None:
         """Set the quota of a btrfs volume's data, or remove it with 0. Only a stack's copy keeps its other limit."""
         async with self._open_for_reading(ref, None) as tree:

@@ -54,7 +54,9 @@ def test_silenced_incident_stops_the_calls_only_once_the_silence_ends() -> None:
     schedule = HeartbeatSchedule(0)
 
     assert schedule.take_due(state, [LOST], [OUTAGE], 0, 0) == [PULSE]
+    assert schedule.stopped_by is None
     assert schedule.take_due(state, [LOST], [OUTAGE], 100, 100) == []
+    assert schedule.stopped_by == OUTAGE
 
 
 def test_new_leader_waits_for_the_outcome_of_an_unplanned_critical_condition() -> None:

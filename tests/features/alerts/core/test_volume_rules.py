@@ -1,12 +1,15 @@
 """The alert conditions that volume faults cause."""
 
+import pytest
+
 from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_node_lost
 from swarmlet.features.alerts.core.incidents import AlertCondition
 from swarmlet.features.alerts.core.volume_rules import LOSS_ALERT_S, evaluate_volume_rules
 from swarmlet.model.ids import NodeId
+from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.volumes import DataLoss, VolumeOptions
-from tests.workloads.controllers.controllers_builders import FakeCluster
-from tests.workloads.controllers.volume_builders import deployed, lose, report, stateful
+from tests.workloads.controllers.controllers_builders import FakeCluster, a_template
+from tests.workloads.controllers.volume_builders import VOLUME, deployed, lose, report, stateful
 
 GIB = 1 << 30
 
@@ -72,6 +75,21 @@ def test_a_missing_or_lagging_replica_is_an_alert() -> None:
 
     cluster.now += 2 * VolumeOptions().max_lag_s
     assert rules(cluster) == ["volume-under-replicated"]
+
+
+@pytest.mark.parametrize(
+    ("has_route", "ports", "rule"),
+    [(True, (), "volume-failover"), (True, (5432,), "volume-failover!"), (False, (), "volume-failover!")],
+)
+def test_a_failover_is_critical_unless_the_gate_has_covered_every_way_in(has_route, ports, rule) -> None:
+    template = a_template(ports=ports).model_copy(update={"mounts": (VOLUME,)})
+    routes = (HttpRoute(host="shop.example.org", port=8080),) if has_route else ()
+    cluster = deployed(stateful(template=template, ingress=routes))
+    loss = DataLoss(since=cluster.now - 14, until=cluster.now, former_node=NodeId("n3"), spares_confirmed_writes=True)
+
+    cluster.commit(cluster.state.volumes["web_data"].build_update(last_loss=loss))
+
+    assert [name for name in rules(cluster) if name.startswith("volume-")] == [rule]
 
 
 def test_a_failover_with_loss_is_an_alert_for_an_hour() -> None:

@@ -8,10 +8,11 @@ import pytest
 
 from swarmlet.features.volumes.core import confirmation
 from swarmlet.features.volumes.core.confirmation import ReplicaTracker
+from swarmlet.features.volumes.core.operations import build_success, start_operation
 from swarmlet.model import gated_volumes
 from swarmlet.model.ids import NodeId
 from swarmlet.model.transaction import Transaction, put
-from swarmlet.model.volumes import Volume, VolumeOptions
+from swarmlet.model.volumes import OperationKind, Volume, VolumeOptions
 from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import FakeCluster
 
@@ -247,3 +248,18 @@ def test_a_planted_bug_is_found(plant: Callable[[pytest.MonkeyPatch], None], mon
     with pytest.raises(Violation, match="lacks an acknowledged write"):
         for seed in SEARCHED_SEEDS:
             Simulation(seed).run()
+
+
+@pytest.mark.parametrize("kinds", [["move"], ["failover"], ["restore"], ["move", "move"]])
+def test_writes_are_followed_only_through_one_move(kinds: list[str]) -> None:
+    cluster = FakeCluster.of()
+    cluster.commit(Transaction((), (put(VOLUME.key, VOLUME),)))
+    for kind, target in zip(kinds, NODES, strict=False):
+        volumes = [cluster.state.volumes["data"].value]
+        started = start_operation(cluster.state, OperationKind(kind), volumes, 0, target=target)
+        assert cluster.commit(started.transaction)
+        assert cluster.commit(build_success(cluster.state, started.operation, 0))
+
+    asked = confirmation.group_by_primary(cluster.state, [VOLUME.ref])
+
+    assert asked == ({PRIMARY: [], "a": [cluster.state.volumes["data"].value.ref]} if kinds == ["move"] else None)

@@ -530,9 +530,14 @@ def _remove_subvolume(directory: Path, tree: str) -> bool:
     return True
 
 
-def _check_received_at_once(directory: Path, tree: str) -> bool:
-    _check_received(directory, tree)
-    return True
+def _always(operation: Callable[[Path, str], None]) -> Callable[[Path, str], bool]:
+    """Return the shortcut for an operation that changes no file."""
+
+    def shortcut(directory: Path, tree: str) -> bool:
+        operation(directory, tree)
+        return True
+
+    return shortcut
 
 
 def _try_lock(descriptor: int) -> bool:
@@ -546,7 +551,8 @@ def _try_lock(descriptor: int) -> bool:
 SHORTCUTS: dict[str, Callable[..., bool]] = {
     "snapshot": _snapshot_into_new_tree,
     "remove": _remove_subvolume,
-    "check-received": _check_received_at_once,
+    "check-received": _always(_check_received),
+    "sync": _always(_sync),
 }
 
 OPERATIONS: dict[str, Callable[..., str | None]] = {

@@ -8,15 +8,17 @@ export function ServerLoss({ stack }: { stack: string }) {
   if (!view) return null;
   return (
     <Card title="Loss of a server">
-      <p>{view.summary}</p>
-      {view.servers.slice(1).map((server) => (
-        <p class="muted">{server.summary}</p>
-      ))}
-      {view.next_step && (
-        <p>
-          <Prose text={view.next_step} />
-        </p>
-      )}
+      <div class="entry column tight">
+        <p>{view.summary}</p>
+        {view.servers.slice(1).map((server) => (
+          <p class="muted">{server.summary}</p>
+        ))}
+        {view.next_step && (
+          <p>
+            <Prose text={view.next_step} />
+          </p>
+        )}
+      </div>
     </Card>
   );
 }
