@@ -293,6 +293,20 @@ def test_writes_without_a_replica_survive_a_power_cut_of_the_primary(lab: Cluste
     assert not orders.list_lost(orders.acknowledged)
 
 
+def test_replica_takes_over_after_a_power_cut_of_both_servers(lab: Cluster, tmp_path: Path) -> None:
+    orders = Orders(lab, "orders", tmp_path)
+    orders.start()
+    database = orders.volume("db")
+    with writing([orders]):
+        wait_until_protected([orders])
+        primary, [replica] = database.primary(), database.replicas()
+        lab.cut_power([primary, replica])
+        boot(lab, replica)
+        orders.wait_for_writes()
+
+    assert not orders.list_lost(orders.acknowledged) and not orders.list_rows_without_files()
+
+
 def test_replication_brings_a_stack_s_volumes_together_with_one_restart(lab: Cluster, tmp_path: Path) -> None:
     def list_task_ids() -> set[str]:
         tasks = lab.tasks(everything=True)

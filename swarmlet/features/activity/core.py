@@ -234,7 +234,7 @@ def _derive_volumes(state: ClusterState) -> Iterator[Activity]:
         operation = stored.value
         if not operation.is_finished or operation.is_cancelled or operation.kind is OperationKind.SNAPSHOT:
             continue
-        action = "deletion" if operation.kind is OperationKind.DELETE else operation.kind
+        action: str = "deletion" if operation.kind is OperationKind.DELETE else operation.kind
         if operation.converts_to_btrfs:
             action = "conversion to btrfs"
         text = f"the {action} of {', '.join(ref.name for ref in operation.volumes)}"

@@ -31,11 +31,12 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import merge_all
-from swarmlet.model.volumes import Volume, VolumeRef
+from swarmlet.model.volumes import OperationKind, Volume, VolumeRef
 from swarmlet.workloads.controllers.volumes.companions import list_file_volumes
 
 CHECK_INTERVAL_S = 0.25
 """How often the record of the replicas is reconsidered while writes wait."""
+IDLE_CHECK_INTERVAL_S = 2.0
 MOVED = "its data has moved meanwhile"
 
 log = structlog.get_logger()
@@ -139,6 +140,8 @@ class RoundKeeper:
                     await self._request_changes(changes)
                 elif self._waiting_count:
                     await asyncio.sleep(CHECK_INTERVAL_S)
+                elif self._trackers:
+                    await wait_for_event(changed, IDLE_CHECK_INTERVAL_S)
                 else:
                     await changed.wait()
 
@@ -276,6 +279,9 @@ class RoundKeeper:
                 changes.append(SyncChange(ref=volume.ref, generation=volume.sync_generation, nodes=()))
         observed = self._membership.observed()
         for volume, tracker in tracked:
+            operation = state.operation_of(volume)
+            if operation and operation.kind is OperationKind.FAILOVER:
+                continue  # its target fetches no more rounds, and must stay promotable
             alive = [node for node in volume.replica_nodes if observed.liveness(node) is Liveness.ALIVE]
             fetching = [node for node in volume.replica_nodes if self._open_fetches[volume.ref, node]]
             nodes = tracker.plan_change(volume, time.monotonic(), alive=alive, fetching=fetching)

@@ -9,6 +9,7 @@ Only such a replica is promoted unasked, so a failover loses no confirmed write.
 - A replica is awaited first, then gets a round, and only then is recorded. It stays awaited until a record without it
   has been committed. This is the order of Kafka's in-sync replicas (KIP-497).
 - A restarted agent does not know what it has requested, so it begins by awaiting every replica.
+- A replica whose rounds stop leaves the record even if no write waits, so the record also bounds unconfirmed writes.
 - A former primary gets no confirmation. Its promoted replica fetches no round, and the leader refuses its changes.
 """
 
@@ -16,6 +17,8 @@ from collections.abc import Collection, Sequence
 from math import inf
 
 from swarmlet.features.volumes.core.operations import find_origins
+from swarmlet.model.exclusive import LEADER_WAIT_FACTOR
+from swarmlet.model.gated_volumes import is_gated
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -29,6 +32,22 @@ WAIT_S_MAX = 15.0
 """The same for any replica, however much it has to copy."""
 QUICK_ROUND_S = 5.0
 """A replica is awaited again only after a round that was this quick, or a slow one would keep stalling writes."""
+LAG_BOUND_LEVEL = 6
+"""From this feature level on, every primary applies `find_round_age_max_s`."""
+
+
+def find_round_age_max_s(volume: Volume) -> float:
+    """Return how old the newest round of a replica in sync may get. Infinite if `max_lag` leaves no time for that."""
+    options = volume.options
+    # A primary that can no longer record a change still has writers until their lease ends.
+    age_s = options.max_lag_s - options.lease_s * LEADER_WAIT_FACTOR
+    return age_s if age_s >= options.sync_interval_s + QUICK_ROUND_S else inf
+
+
+def is_within_max_lag(state: ClusterState, volume: Volume, node: NodeId) -> bool:
+    """Return whether the record alone shows that a replica is recent, however long ago its primary was lost."""
+    is_enforced = state.active_feature_level >= LAG_BOUND_LEVEL and find_round_age_max_s(volume) < inf
+    return is_enforced and is_gated(state, volume) and node in volume.synced_replicas
 
 
 class ReplicaTracker:
@@ -38,6 +57,7 @@ class ReplicaTracker:
     """
 
     def __init__(self, volume: Volume, now: float) -> None:
+        self._created_at = now
         self._generation = volume.sync_generation
         self._candidates = dict.fromkeys(volume.replica_nodes, now)
         """The replicas that a change of `_generation` may record, each with the time from which it is awaited."""
@@ -96,7 +116,7 @@ class ReplicaTracker:
             if self._began_at.get(node, -inf) >= awaited_since:
                 wanted.add(node)
 
-        dropped = set()
+        dropped = {node for node in volume.synced_replicas if self._is_outdated(volume, node, now)}
         for node in self.list_awaited(volume):
             if node not in alive or node not in wanted:
                 wait_s = ABSENT_WAIT_S
@@ -105,6 +125,13 @@ class ReplicaTracker:
             if node not in volume.replica_nodes or now - self._unmet_since.get(node, inf) >= wait_s:
                 dropped.add(node)
         return tuple(sorted(wanted - dropped)) if dropped or wanted != set(volume.synced_replicas) else None
+
+    def _is_outdated(self, volume: Volume, node: NodeId, now: float) -> bool:
+        age_max_s = find_round_age_max_s(volume)
+        if node in self._began_at:
+            return now - self._began_at[node] > age_max_s
+        # Its last round is from before this agent's start.
+        return age_max_s < inf and now - self._created_at > min(age_max_s, WAIT_S_MAX)
 
     def _get_candidates(self, volume: Volume) -> dict[NodeId, float]:
         return self._candidates if volume.sync_generation == self._generation else {}

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager
 from msgspec import Struct, field
 
 from swarmlet.errors import escape_unprintable
+from swarmlet.features.volumes.core.confirmation import is_within_max_lag
 from swarmlet.features.volumes.core.operations import (
     build_failure,
     build_step,
@@ -235,6 +236,8 @@ class _Progress:
                     f"the replica on {self._name(self._operation.target)} may lack acknowledged writes:"
                     f" bring {self._name(volume.node)} back, or run 'swarmlet volume promote {volume.name}'"
                 )
+            if is_within_max_lag(self._state, volume, self._operation.target):
+                continue
             limit_s = volume.options.max_lag_s
             if age_s is None or age_s > limit_s:
                 amount = "an unknown amount of writes" if age_s is None else f"up to {age_s:.0f} s of writes"

@@ -263,3 +263,17 @@ def test_writes_are_followed_only_through_one_move(kinds: list[str]) -> None:
     asked = confirmation.group_by_primary(cluster.state, [VOLUME.ref])
 
     assert asked == ({PRIMARY: [], "a": [cluster.state.volumes["data"].value.ref]} if kinds == ["move"] else None)
+
+
+@pytest.mark.parametrize(
+    ("max_lag_s", "round_at", "now", "change"),
+    [(60, 10, 36, None), (60, 10, 38, ()), (60, None, 14, None), (60, None, 16, ()), (35, 10, 500, None)],
+)
+def test_replica_without_rounds_leaves_the_record_although_no_write_waits(max_lag_s, round_at, now, change) -> None:
+    options = VolumeOptions(replicas=2, max_lag_s=max_lag_s)
+    volume = VOLUME.model_copy(update={"options": options, "replica_nodes": NODES[:1], "synced_replicas": NODES[:1]})
+    tracker = ReplicaTracker(volume, 0)
+    if round_at:
+        tracker.record_round(volume, NODES[0], round_at, round_at)
+
+    assert tracker.plan_change(volume, now, alive=NODES, fetching=()) == change
