@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 
-from swarmlet.model.ids import NodeId, StackName, stack_of
+from swarmlet.model.ids import NodeId, StackName, service_id, stack_of
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeRef
@@ -14,6 +14,14 @@ def is_gated(state: ClusterState, volume: Volume) -> bool:
     """Return whether the ingress holds responses for a volume."""
     is_managed = volume.volume_class in MANAGED_CLASSES
     return volume.options.is_gated and is_managed and state.active_feature_level >= GATE_LEVEL
+
+
+def has_only_routes(state: ClusterState, stack: StackName) -> bool:
+    """Return whether a stack is reached through the ingress, and through no port that bypasses the gate."""
+    stored = state.stacks.get(stack)
+    ids = [service_id(stack, name) for name in stored.value.services] if stored else []
+    specs = [state.services[id_].value.spec for id_ in ids if id_ in state.services]
+    return any(spec.ingress for spec in specs) and not any(spec.template.published_ports for spec in specs)
 
 
 def list_promotable_nodes(state: ClusterState, volume: Volume) -> list[NodeId]:

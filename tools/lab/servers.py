@@ -214,6 +214,9 @@ class Server:
         if self._outside is not None:
             with suppress(OSError):  # it has shut itself down
                 os.kill(self._init_pid(), signal.SIGKILL)
+            for state in (state for group in self.cgroups for state in group.rglob("freezer.state")):
+                with suppress(OSError):  # in cgroups v1, a frozen process does not end until it is thawed
+                    state.write_text("THAWED")
             try:
                 self._outside.wait(BOOT_DEADLINE_S)
             finally:

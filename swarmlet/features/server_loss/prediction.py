@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from swarmlet.features.server_loss.impact import ServerImpact
 from swarmlet.features.server_loss.outcomes import LostWrites, Outage, Weakness
-from swarmlet.features.volumes.core.confirmation import is_within_max_lag
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.exclusive import LEADER_WAIT_FACTOR
 from swarmlet.model.gated_volumes import is_gated, list_promotable_nodes
@@ -202,10 +201,7 @@ def _list_failovers(inputs: ReconcileInput, impact: ServerImpact, node: NodeId) 
 def _find_synced_replicas(inputs: ReconcileInput, volume: Volume) -> set[NodeId]:
     # A replica that keeps up reports its time only every third of `max_lag_s`. The rest is needed for the lease.
     oldest_at = inputs.now - volume.options.max_lag_s / 2 - volume.options.sync_interval_s
-    recent_nodes = set[NodeId]()
-    for node, synced_at in _map_replica_times(inputs, volume).items():
-        if synced_at >= oldest_at or is_within_max_lag(inputs.state, volume, node):
-            recent_nodes.add(node)
+    recent_nodes = {node for node, synced_at in _map_replica_times(inputs, volume).items() if synced_at >= oldest_at}
     return recent_nodes.intersection(list_promotable_nodes(inputs.state, volume))
 
 

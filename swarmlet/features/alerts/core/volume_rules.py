@@ -6,9 +6,9 @@ from swarmlet.features.alerts.core.cluster_rules import LONG_HOLD_S, SHORT_HOLD_
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
 from swarmlet.features.volumes.core.health import FaultKind, VolumeFault, find_faults
 from swarmlet.model.alerts import AlertRule
+from swarmlet.model.gated_volumes import has_only_routes
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
-from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 REPLICATION_HOLD_S = 300.0
@@ -57,11 +57,5 @@ def _build_conditions(context: AlertContext, volume: Volume, fault: VolumeFault)
             yield build(AlertRule.VOLUME_UNDER_REPLICATED, REPLICATION_HOLD_S, dedup_key=fault.kind)
         case FaultKind.WRITES_LOST if volume.last_loss and context.now - volume.last_loss.until < LOSS_ALERT_S:
             loss = volume.last_loss
-            is_critical = not (loss.spares_confirmed_writes and _has_only_routes(context, volume))
+            is_critical = not (loss.spares_confirmed_writes and has_only_routes(context.state, volume.stack))
             yield build(AlertRule.VOLUME_FAILOVER, 0.0, is_critical=is_critical, dedup_key=f"{loss.until:.0f}")
-
-
-def _has_only_routes(context: AlertContext, volume: Volume) -> bool:
-    """Return whether a volume's stack is reached through the ingress, and through no port that bypasses the gate."""
-    specs = [service.spec for service in list_services(context.state, volume.stack)]
-    return any(spec.ingress for spec in specs) and not any(spec.template.published_ports for spec in specs)

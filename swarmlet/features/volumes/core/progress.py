@@ -19,7 +19,7 @@ from swarmlet.features.volumes.core.operations import (
     find_set_operations,
     volumes_of,
 )
-from swarmlet.model.gated_volumes import is_gated, list_promotable_nodes
+from swarmlet.model.gated_volumes import has_only_routes, is_gated, list_promotable_nodes
 from swarmlet.model.ids import NodeId, stack_of
 from swarmlet.model.objects import NODES, Task
 from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
@@ -236,7 +236,10 @@ class _Progress:
                     f"the replica on {self._name(self._operation.target)} may lack acknowledged writes:"
                     f" bring {self._name(volume.node)} back, or run 'swarmlet volume promote {volume.name}'"
                 )
-            if is_within_max_lag(self._state, volume, self._operation.target):
+            # After a power cut of all hosts, the primary may only be the last to boot. Clients of a published port
+            # would lose commits for nothing, so only a stack whose every way in is gated does not wait for it.
+            is_covered = has_only_routes(self._state, volume.stack)
+            if is_covered and is_within_max_lag(self._state, volume, self._operation.target):
                 continue
             limit_s = volume.options.max_lag_s
             if age_s is None or age_s > limit_s:

@@ -4,12 +4,13 @@ import pytest
 
 from swarmlet.features.volumes.core.failover import start_failovers
 from swarmlet.features.volumes.core.maintenance import maintain_volumes
-from swarmlet.features.volumes.core.operations import build_success
-from swarmlet.features.volumes.core.progress import Decisions
+from swarmlet.features.volumes.core.operations import build_step, build_success
+from swarmlet.features.volumes.core.progress import Decisions, advance_operations
 from swarmlet.model.observed import Liveness
+from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.service.placement import Placement, ServiceAffinity
 from swarmlet.model.spec import VolumeMode
-from swarmlet.model.volumes import VolumeClass, VolumeOptions
+from swarmlet.model.volumes import OperationStep, VolumeClass, VolumeOptions
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from tests.workloads.controllers.controllers_builders import FakeCluster
 from tests.workloads.controllers.volume_builders import VOLUME, deploy, on, report, stateful, volume, where
@@ -135,6 +136,30 @@ def test_replica_is_built_beside_that_of_the_other_volume():
     decide(cluster, maintain_volumes)
 
     assert volume(cluster, "web_files").replica_nodes == (last_node,)
+
+
+@pytest.mark.parametrize(("has_route", "level", "takes_over"), [(True, 6, True), (True, 5, False), (False, 6, False)])
+def test_replica_of_unknown_age_takes_over_only_behind_the_gate(has_route, level, takes_over):
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    cluster.level = level
+    routes = (HttpRoute(host="shop.example.org", port=8080),) if has_route else ()
+    deploy(cluster, describe_shop(VolumeOptions(replicas=2), ingress=routes)[1])
+    primary = volume(cluster, "web_files").node
+    replica = min(set(cluster.nodes) - {primary})
+    replicas = {"replica_nodes": (replica,), "synced_replicas": (replica,)}
+    assert cluster.commit(cluster.state.volumes["web_files"].build_update(**replicas))
+    report(cluster, replica, "web_files", role="replica")
+    cluster.set_liveness(primary, Liveness.DEAD)
+    cluster.settle()
+    cluster.leap(100)
+    decide(cluster, start_failovers)
+    operation = cluster.state.operation_of(volume(cluster, "web_files"))
+    assert cluster.commit(build_step(cluster.state, operation, OperationStep.FINALIZING, cluster.now))
+    report(cluster, replica, "web_files", role="replica", operation=operation.id, completed_step="finalizing")
+
+    decide(cluster, advance_operations)
+
+    assert volume(cluster, "web_files").node == (replica if takes_over else primary)
 
 
 def test_volumes_fail_over_to_one_node_although_each_is_newest_on_another():
