@@ -23,7 +23,7 @@ from benchmarks.report import Row, compared_row, finish, row
 from benchmarks.three_hosts import options, slowest_row, zero_count_row
 from benchmarks.volumes import resident_mb
 from lab import public_images
-from lab.cluster import Cluster, eventually
+from lab.cluster import ROOT, Cluster, eventually
 from lab.internet import PUBLIC, Link
 from lab.volumes import SETTLED_WITHIN_S, Volume, boot, volume_cluster, volumes_directory
 
@@ -77,7 +77,7 @@ def describe_stack(name: str, *, has_postgres: bool) -> dict[str, Any]:
         "volumes": ["uploads:/uploads"],
         "x-swarmlet": {"ingress": {"host": f"{name}.internal", "port": 8000}},
     }
-    program = Path(__file__).with_name("confirmed_shop.py").read_text()
+    program = (ROOT / "tests/system/applications/confirmed_writes/shop.py").read_text()
     stack: dict[str, Any] = {"services": {"web": web}, "volumes": {"uploads": {}}, "configs": {}}
     stack["configs"]["shop"] = {"content": program}
     if has_postgres:

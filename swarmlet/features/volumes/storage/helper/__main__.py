@@ -48,9 +48,10 @@ def _serve_connection(directory: Path, connection: socket.socket) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     while True:
         # A request comes with two descriptors: the job's standard input and its standard output.
-        request, streams = b"", list[int]()
-        with suppress(OSError):
+        try:
             request, streams, _, _ = socket.recv_fds(connection, MESSAGE_BYTES_MAX, 2)
+        except OSError:
+            return
         if len(streams) != 2:
             return
         outcome = _try_shortcut(directory, request)
