@@ -100,8 +100,9 @@ def deploy(shop: Shop, stack: dict[str, Any]) -> Shop:
     return shop
 
 
-def deploy_gated(lab: Cluster, name: str, *, has_postgres: bool) -> Shop:
+def deploy_gated(lab: Cluster, name: str, *, has_postgres: bool, **settings: str) -> Shop:
     stack = describe_stack(name, has_postgres=has_postgres) | {"x-swarmlet": {"survive": "server"}}
+    stack["volumes"] = {volume: {"x-swarmlet": settings} for volume in stack["volumes"]}
     shop = deploy(Shop(lab, name), stack)
     shop.wait_until_protected()
     return shop
@@ -228,7 +229,9 @@ def drift_row(name: str, samples: Sequence[float], unit: str) -> Row:
 
 
 def soak(lab: Cluster, minutes: int) -> list[Row]:
-    shops = [deploy_gated(lab, name, has_postgres=name == "postgres") for name in ("postgres", "sqlite")]
+    # Points in time keep a day's changes on purpose, which would hide space that the rounds fail to free.
+    names = ("postgres", "sqlite")
+    shops = [deploy_gated(lab, name, has_postgres=name == "postgres", keep_snapshots="0s") for name in names]
     latencies_ms, pools_mb, memories_mb = [], [], []
     unprotected_count = 0
 
