@@ -85,12 +85,11 @@ def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequenc
         loss = "no write is lost"
         if since := volume.loses_writes_since:
             loss = f"WRITES SINCE {format_time(since, 'second')} ({format_age(since)} ago) ARE LOST"
+        stays = volume.target in ("", volume.node)
         text = template.format(
             sent=sent_text,
             **volume.model_dump(),
-            where=f" on {volume.node}"
-            if volume.target in ("", volume.node)
-            else f" from {volume.node} to {volume.target}",
+            where=f" on {volume.node}" if stays else f" from {volume.node} to {volume.target}",
             on=f" on {volume.node}" if volume.node else "",
             size="" if volume.used_bytes is None else f" (last measured at {format_size(volume.used_bytes)})",
             loss=loss,

@@ -15,7 +15,7 @@ from swarmlet.features.volumes.core.progress import Decisions
 from swarmlet.model.gated_volumes import list_promotable_nodes
 from swarmlet.model.ids import NO_NODE, NodeId
 from swarmlet.model.objects import NODES, NodeStatus
-from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, tasks_using, writes_to
+from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, placement_group, tasks_using, writes_to
 from swarmlet.model.volumes import CopyRole, OperationKind, OperationStep, Volume, VolumeOperation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.companions import find_destination, list_other_companions
@@ -77,7 +77,9 @@ def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:
 def find_automatic_target(inputs: ReconcileInput, volume: Volume) -> NodeId:
     """Return the node to which a volume whose primary is lost fails over without a person; empty if there is none."""
     state = inputs.state
-    group = VolumeUsage(state).group_of(volumes=(volume.name,))
+    if not volume.replica_nodes and not state.operation_of(volume):
+        return NO_NODE  # spares the index of all volumes for each plain volume of a lost node
+    group = placement_group(state, volume)
     volumes = group_volumes_on_node(state, group, volume.node)
     for task in tasks_using(state, group.volumes):
         # Nothing is certain to stop such a writer, so the failover waits for a person.

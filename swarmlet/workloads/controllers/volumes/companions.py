@@ -112,6 +112,7 @@ def _may_move_unasked(state: ClusterState, group: PlacementGroup) -> bool:
         service.spec.placement.preferences or service.spec.placement.affinities for service in services
     )
     # A volume that is not converted would have to stay behind.
-    stays_partly = bool(state.volumes.keys() & set(group.volumes) - list_pending_conversions(state, services))
+    converted_names = list_pending_conversions(state, services)
+    stays_partly = any(name in state.volumes and name not in converted_names for name in group.volumes)
     is_on_host_ports = bool(build_group_request(state, group).host_ports)
     return not (immovable_reason(state, group) or has_preference or stays_partly or is_on_host_ports)

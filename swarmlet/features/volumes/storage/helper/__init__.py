@@ -2,7 +2,7 @@
 
 It runs only the operations in `operations.OPERATIONS`, and only on trees below the directory in its command line.
 It also freezes and limits the cgroups of containers, and stages their host paths. It uses nothing but the standard
-library and forks for each request, so that a job starts within milliseconds.
+library and forks for each job, so that a job starts within milliseconds.
 
 A request is one packet on a connection: `{"operation": …, "arguments": …}`, with the descriptors of the job's
 standard input and output. The response is `[exit status, error output]`. Closing the connection kills the job.
