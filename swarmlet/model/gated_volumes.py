@@ -1,6 +1,7 @@
 """Which volumes the output gate covers: those whose writes the ingress acknowledges only once a replica has them."""
 
 from collections import defaultdict
+from itertools import chain
 
 from swarmlet.model.ids import NodeId, StackName, service_id, stack_of
 from swarmlet.model.state import ClusterState
@@ -17,11 +18,13 @@ def is_gated(state: ClusterState, volume: Volume) -> bool:
 
 
 def has_only_routes(state: ClusterState, stack: StackName) -> bool:
-    """Return whether a stack is reached through the ingress, and through no port that bypasses the gate."""
+    """Return whether a stack is reached through the ingress, and through no port or route that bypasses the gate."""
     stored = state.stacks.get(stack)
     ids = [service_id(stack, name) for name in stored.value.services] if stored else []
     specs = [state.services[id_].value.spec for id_ in ids if id_ in state.services]
-    return any(spec.ingress for spec in specs) and not any(spec.template.published_ports for spec in specs)
+    routes = list(chain.from_iterable(spec.ingress for spec in specs))
+    has_bypass = any(route.is_passthrough for route in routes) or any(spec.template.published_ports for spec in specs)
+    return bool(routes) and not has_bypass
 
 
 def list_promotable_nodes(state: ClusterState, volume: Volume) -> list[NodeId]:

@@ -92,6 +92,15 @@ def test_a_failover_is_critical_unless_the_gate_has_covered_every_way_in(has_rou
     assert [name for name in rules(cluster) if name.startswith("volume-")] == [rule]
 
 
+def test_a_failover_behind_tls_passthrough_is_critical() -> None:
+    cluster = deployed(stateful(ingress=(HttpRoute(host="shop.example.org", port=8443, is_passthrough=True),)))
+    loss = DataLoss(since=cluster.now - 14, until=cluster.now, former_node=NodeId("n3"), spares_confirmed_writes=True)
+
+    cluster.commit(cluster.state.volumes["web_data"].build_update(last_loss=loss))
+
+    assert "volume-failover!" in rules(cluster)
+
+
 def test_a_failover_with_loss_is_an_alert_for_an_hour() -> None:
     cluster = deployed(stateful())
     loss = DataLoss(since=cluster.now - 14, until=cluster.now, former_node=NodeId("n3"))
