@@ -23,8 +23,9 @@ def has_only_routes(state: ClusterState, stack: StackName) -> bool:
     ids = [service_id(stack, name) for name in stored.value.services] if stored else []
     specs = [state.services[id_].value.spec for id_ in ids if id_ in state.services]
     routes = list(chain.from_iterable(spec.ingress for spec in specs))
-    has_bypass = any(route.is_passthrough for route in routes) or any(spec.template.published_ports for spec in specs)
-    return bool(routes) and not has_bypass
+    has_passthrough = any(route.policy and route.policy.is_passthrough for route in routes)
+    has_ports = any(spec.template.published_ports for spec in specs)
+    return bool(routes) and not (has_passthrough or has_ports)
 
 
 def list_promotable_nodes(state: ClusterState, volume: Volume) -> list[NodeId]:

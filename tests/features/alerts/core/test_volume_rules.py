@@ -6,7 +6,7 @@ from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_node
 from swarmlet.features.alerts.core.incidents import AlertCondition
 from swarmlet.features.alerts.core.volume_rules import LOSS_ALERT_S, evaluate_volume_rules
 from swarmlet.model.ids import NodeId
-from swarmlet.model.service.ingress import HttpRoute
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.volumes import DataLoss, VolumeOptions
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_template
 from tests.workloads.controllers.volume_builders import VOLUME, deployed, lose, report, stateful
@@ -93,7 +93,9 @@ def test_a_failover_is_critical_unless_the_gate_has_covered_every_way_in(has_rou
 
 
 def test_a_failover_behind_tls_passthrough_is_critical() -> None:
-    cluster = deployed(stateful(ingress=(HttpRoute(host="shop.example.org", port=8443, is_passthrough=True),)))
+    cluster = deployed(
+        stateful(ingress=(HttpRoute(host="shop.example.org", port=8443, policy=HttpPolicy(is_passthrough=True)),))
+    )
     loss = DataLoss(since=cluster.now - 14, until=cluster.now, former_node=NodeId("n3"), spares_confirmed_writes=True)
 
     cluster.commit(cluster.state.volumes["web_data"].build_update(last_loss=loss))
