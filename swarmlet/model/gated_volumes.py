@@ -4,6 +4,8 @@ from collections import defaultdict
 from itertools import chain
 
 from swarmlet.model.ids import NodeId, StackName, service_id, stack_of
+from swarmlet.model.service.container import NetworkMode
+from swarmlet.model.spec import default_network_name
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeRef
@@ -18,14 +20,22 @@ def is_gated(state: ClusterState, volume: Volume) -> bool:
 
 
 def has_only_routes(state: ClusterState, stack: StackName) -> bool:
-    """Return whether a stack is reached through the ingress, and through no port or route that bypasses the gate."""
+    """Return whether a stack is reached through the ingress, and by no port, route or network that bypasses the gate.
+
+    Its WebSockets and its background work are not visible here, and bypass the gate too.
+    """
     stored = state.stacks.get(stack)
     ids = [service_id(stack, name) for name in stored.value.services] if stored else []
     specs = [state.services[id_].value.spec for id_ in ids if id_ in state.services]
     routes = list(chain.from_iterable(spec.ingress for spec in specs))
     has_passthrough = any(route.policy and route.policy.is_passthrough for route in routes)
     has_ports = any(spec.template.published_ports for spec in specs)
-    return bool(routes) and not (has_passthrough or has_ports)
+    has_host_network = any(spec.template.options.network is NetworkMode.HOST for spec in specs)
+    if not routes or has_passthrough or has_ports or has_host_network:
+        return False
+    networks = set(chain.from_iterable(spec.networks or [default_network_name(stack)] for spec in specs))
+    other_specs = [service.value.spec for id_, service in state.services.items() if stack_of(id_) != stack]
+    return all(networks.isdisjoint(spec.networks) for spec in other_specs)
 
 
 def list_promotable_nodes(state: ClusterState, volume: Volume) -> list[NodeId]:

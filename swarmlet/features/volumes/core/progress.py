@@ -45,6 +45,8 @@ RESPONSE_TIMEOUT_S = 120.0
 """How long a node may take to begin its part, an upload to arrive, or a task to stop after its own timeout."""
 BLOCKED_GRACE_S = 20.0
 """How long an operation that has already stopped its tasks waits for the agent on its target to restart."""
+SHARED_OUTAGE_WAIT_S = 300.0
+"""How long a failover waits for a primary that may only be the last to boot after an outage of several hosts."""
 CLOCK_SLACK_S = 60.0
 """Widens a loss window that has to be derived from the former primary's clock."""
 
@@ -212,6 +214,13 @@ class _Progress:
         if not operation.is_forced and (refusal := self._find_excessive_loss(age_s)):
             return self._fail(refusal)
 
+        # A replica that is old or has restarted shared the outage, so the primary is likely to return with every write.
+        is_recent = age_s is not None and all(age_s <= volume.options.max_lag_s for volume in self._volumes)
+        may_return = not all(is_missing(inputs, volume) for volume in self._volumes)
+        if not (operation.is_forced or is_recent) and may_return and self._elapsed_s < SHARED_OUTAGE_WAIT_S:
+            self._decisions.wake_at.append(self._now + SHARED_OUTAGE_WAIT_S - self._elapsed_s)
+            return None
+
         # If only the agent is away, wait for it a while: after a restart or a reboot it returns with all its data.
         skips_grace_period = operation.is_forced or self._state.is_down(operation.source)
         grace_s = 0.0 if skips_grace_period else inputs.settings.agent_grace_s
@@ -236,8 +245,7 @@ class _Progress:
                     f"the replica on {self._name(self._operation.target)} may lack acknowledged writes:"
                     f" bring {self._name(volume.node)} back, or run 'swarmlet volume promote {volume.name}'"
                 )
-            # After a power cut of all hosts, the primary may only be the last to boot. Clients of a published port
-            # would lose commits for nothing, so only a stack whose every way in is gated does not wait for it.
+            # The clients of a published port would lose commits, so such a stack waits for its primary without a limit.
             is_covered = has_only_routes(self._state, volume.stack)
             if is_covered and is_within_max_lag(self._state, volume, self._operation.target):
                 continue

@@ -5,14 +5,16 @@ import pytest
 from swarmlet.features.volumes.core.failover import start_failovers
 from swarmlet.features.volumes.core.maintenance import maintain_volumes
 from swarmlet.features.volumes.core.operations import build_step, build_success
-from swarmlet.features.volumes.core.progress import Decisions, advance_operations
+from swarmlet.features.volumes.core.progress import SHARED_OUTAGE_WAIT_S, Decisions, advance_operations
+from swarmlet.model.gated_volumes import has_only_routes
 from swarmlet.model.observed import Liveness
+from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.service.placement import Placement, ServiceAffinity
 from swarmlet.model.spec import VolumeMode
 from swarmlet.model.volumes import OperationStep, VolumeClass, VolumeOptions
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from tests.workloads.controllers.controllers_builders import FakeCluster
+from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack
 from tests.workloads.controllers.volume_builders import VOLUME, deploy, on, report, stateful, volume, where
 
 NAMES = ("web_rows", "web_files")
@@ -138,12 +140,11 @@ def test_replica_is_built_beside_that_of_the_other_volume():
     assert volume(cluster, "web_files").replica_nodes == (last_node,)
 
 
-@pytest.mark.parametrize(("has_route", "level", "takes_over"), [(True, 6, True), (True, 5, False), (False, 6, False)])
-def test_replica_of_unknown_age_takes_over_only_behind_the_gate(has_route, level, takes_over):
+def lose_primary_and_restart_replica(service, level=6):
+    """Return a cluster whose failover has fenced the primary, the primary, and a replica of unknown age."""
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.level = level
-    routes = (HttpRoute(host="shop.example.org", port=8080),) if has_route else ()
-    deploy(cluster, describe_shop(VolumeOptions(replicas=2), ingress=routes)[1])
+    deploy(cluster, service)
     primary = volume(cluster, "web_files").node
     replica = min(set(cluster.nodes) - {primary})
     replicas = {"replica_nodes": (replica,), "synced_replicas": (replica,)}
@@ -156,10 +157,50 @@ def test_replica_of_unknown_age_takes_over_only_behind_the_gate(has_route, level
     operation = cluster.state.operation_of(volume(cluster, "web_files"))
     assert cluster.commit(build_step(cluster.state, operation, OperationStep.FINALIZING, cluster.now))
     report(cluster, replica, "web_files", role="replica", operation=operation.id, completed_step="finalizing")
+    return cluster, primary, replica
+
+
+def describe_site(*, has_route=True, network=NetworkMode.BRIDGE):
+    routes = (HttpRoute(host="shop.example.org", port=8080),) if has_route else ()
+    service = describe_shop(VolumeOptions(replicas=2), ingress=routes)[1]
+    options = service.template.options.model_copy(update={"network": network})
+    return service.model_copy(update={"template": service.template.model_copy(update={"options": options})})
+
+
+@pytest.mark.parametrize(
+    ("site", "level", "takes_over"),
+    [({}, 6, True), ({}, 5, False), ({"has_route": False}, 6, False), ({"network": NetworkMode.HOST}, 6, False)],
+)
+def test_replica_of_unknown_age_takes_over_only_behind_the_gate(site, level, takes_over):
+    cluster, primary, replica = lose_primary_and_restart_replica(describe_site(**site), level)
+    cluster.leap(SHARED_OUTAGE_WAIT_S)
 
     decide(cluster, advance_operations)
 
     assert volume(cluster, "web_files").node == (replica if takes_over else primary)
+
+
+@pytest.mark.parametrize(("network", "is_covered"), [("web_default", False), ("reports_default", True)])
+def test_caller_from_another_stack_bypasses_the_gate(network, is_covered):
+    cluster, _, _ = lose_primary_and_restart_replica(describe_site())
+    caller = a_service(name="export").model_copy(update={"networks": {network: ()}})
+    cluster.deploy(a_stack(caller, name="reports"))
+
+    assert has_only_routes(cluster.state, "web") is is_covered
+
+
+def test_primary_that_boots_last_after_a_shared_power_cut_keeps_its_unconfirmed_writes():
+    cluster, primary, _ = lose_primary_and_restart_replica(describe_site())
+    cluster.leap(SHARED_OUTAGE_WAIT_S / 2)
+    decide(cluster, advance_operations)
+    cluster.set_liveness(primary, Liveness.ALIVE)
+    cluster.settle()
+    report(cluster, primary, "web_files", role="primary")
+    cluster.leap(SHARED_OUTAGE_WAIT_S)
+
+    decide(cluster, advance_operations)
+
+    assert (volume(cluster, "web_files").node, volume(cluster, "web_files").last_loss) == (primary, None)
 
 
 def test_volumes_fail_over_to_one_node_although_each_is_newest_on_another():
