@@ -17,7 +17,7 @@ from lab.conda_tools import CACHE, INSTALL_TIMEOUT_S
 from lab.release import ROOT, Release
 from lab.workspace import run
 
-COMMITS = ("9d809476", "6a1a011a7", "3725db23d", "c74cd7c3f", "bdd461925", "be38e4519")
+COMMITS = ("9d809476", "6a1a011a7", "3725db23d", "c74cd7c3f", "bdd461925", "be38e4519", "c158c3453")
 """The commits of the earlier versions in docs/reference/compatibility.md, oldest first."""
 PYTHON = "/usr/bin/python3"
 LOCK = "swarmlet/features/machines/release/requirements.lock"

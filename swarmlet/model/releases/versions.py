@@ -52,7 +52,7 @@ GUARDED_BACKUP_FORMAT: Final = 4
 
 FIRST_LEVEL: Final = 1
 """Assumed for a member that has not announced its level yet."""
-SUPPORTED_LEVEL: Final = 6
+SUPPORTED_LEVEL: Final = 7
 """The feature level that this release supports."""
 
 
