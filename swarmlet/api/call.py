@@ -193,6 +193,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         *,
         risks: Iterable[RiskView] = (),
         saved_files: Iterable[str] = (),
+        notes: Iterable[str] = (),
         reveals: bool = False,
     ) -> NoReturn:
         """End a dry run by raising `DryRunEnded` with the simulated effects of a transaction.
@@ -204,6 +205,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
             sent_paths: The relative paths that the deploy sends, to list in the plan.
             risks: The risks of the deploy.
             saved_files: What the deploy says about files outside volumes.
+            notes: What a promotion says about its release.
             reveals: Also show the changed values that came from variables or env files.
         """
         if self.endpoint.dry_run is not DryRun.PLAN:
@@ -213,6 +215,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         plan.sent_paths += sent_paths
         plan.risks += risks
         plan.saved_files += saved_files
+        plan.notes += notes
         raise DryRunEnded(plan)
 
     async def plan_change(

@@ -149,6 +149,7 @@ def _print_plan_table(view: PlanView) -> None:
         *_format_relative_mounts(view),
         *format_volume_changes(view.volumes, view.sent_paths),
         *format_saved_files(view.saved_files),
+        *view.notes,
         *_format_other_stack_changes(view),
         *_format_required_images(view),
     ):

@@ -325,6 +325,8 @@ class RestoreRecord(FrozenModel):
     words: EncryptedText
     """How the user has named it, such as `at 10 minutes ago`."""
     volumes: tuple[PublicName, ...] = ()
+    clone: PublicName = ""
+    """For a refresh from another stack: the temporary clone on which that stack's data is sanitized."""
 
 
 class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
@@ -344,6 +346,9 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     commit_author: EncryptedText = ""
     source: CiphertextBase64 = Field(default="", repr=False)
     """The encrypted Compose files and variables (`workloads.encryption.sources`). Empty if they are not known."""
+    promoted_from: PublicName = ""
+    promoted_number: int = 0
+    """If it is a promotion: the stack and the deployment whose files and images it has."""
     is_edit: bool = False
     """Whether its files were edited in the cluster, so that the project's directory may lack the changes."""
     updates: tuple[ImageUpdate, ...] = ()
@@ -449,6 +454,21 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     def is_restore(self) -> bool:
         """Whether it replaces the stack's data."""
         return self.kind is DeploymentKind.RESTORE
+
+    @property
+    def refresh_clone(self) -> str:
+        """For a restore that brings another stack's data, the clone that sanitizes it. Otherwise empty."""
+        return self.restore.clone if self.restore else ""
+
+    @property
+    def refreshed_from(self) -> str:
+        """For such a restore, the other stack. Otherwise empty."""
+        return self.restore.stack if self.restore and self.restore.clone else ""
+
+    @property
+    def awaits_clone(self) -> bool:
+        """Whether it is such a restore, and has not begun to copy the sanitized data."""
+        return bool(self.refresh_clone) and self.status is DeploymentStatus.RESTORING and not self.operations
 
     @property
     def is_activated(self) -> bool:

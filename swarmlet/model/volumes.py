@@ -183,6 +183,13 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     """The host names under which replicas wrote to it before its adoption, by the names that they would have now."""
 
     @property
+    def label(self) -> str:
+        """Its name without that of its stack, such as `data`, or `web:/cache` for an anonymous volume."""
+        if self.service:
+            return f"{self.service.removeprefix(f'{self.stack}.')}:{self.target}"
+        return self.name.removeprefix(f"{self.stack}_")
+
+    @property
     def ref(self) -> VolumeRef:
         """A reference to the volume at its current epoch."""
         return VolumeRef(name=self.name, id=self.id, epoch=self.epoch)
@@ -247,7 +254,7 @@ class RestoreSource(FrozenModel):
     node: NodeId = NO_NODE
     """The node that holds the snapshots. Snapshots stay where they were taken when a volume moves."""
     origins: dict[PublicName, VolumeRef] = Field(default_factory=dict)
-    """By volume, when a clone is filled: the parent's volume on the same node whose snapshot is copied."""
+    """By volume, if it is filled from another volume's snapshot, as in a clone: that volume."""
 
 
 class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):

@@ -225,6 +225,8 @@ class DeployReply(ApiModel):
     sent_paths: list[SentPathView] = Field(default_factory=list)
     saved_files: list[str] = Field(default_factory=list)
     """Sentences about the files outside volumes that replaced containers leave behind, and how to fetch them."""
+    notes: list[str] = Field(default_factory=list)
+    """For a promotion, sentences that name the release, and the files that the stack does not get."""
     missing_bundles: dict[str, str] = Field(default_factory=dict, repr=False)
     """The salts of the request's `bundles` that must be uploaded first. If there are any, nothing was committed."""
 
@@ -351,6 +353,8 @@ class PlanView(LossReport):
     sent_paths: list[SentPathView] = Field(default_factory=list)
     saved_files: list[str] = Field(default_factory=list)
     """Sentences about the files outside volumes that replaced containers leave behind, and how to fetch them."""
+    notes: list[str] = Field(default_factory=list)
+    """For a promotion, sentences that name the release, and the files that the stack does not get."""
     volumes: list[VolumePlanView] = Field(default_factory=list)
     warnings: list[WarningText] = Field(default_factory=list)
     risks: list[RiskView] = Field(default_factory=list)

@@ -14,4 +14,6 @@ def _load() -> "AgentParts":
     return AgentParts()
 
 
-DATABASES = Feature(_load, public=("directories", "interface", "locks", "scripts", "sql", "table", "temporary"))
+DATABASES = Feature(
+    _load, public=("directories", "interface", "locks", "logins", "scripts", "sql", "table", "temporary")
+)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.features.databases.locks import LockProbe
+from swarmlet.features.databases.logins import LoginTransfer
 from swarmlet.features.databases.sql import Client, Dialect
 from swarmlet.model.backups import BackupMethod
 from swarmlet.model.databases import DatabaseConversion, DatabaseKind
@@ -139,5 +140,8 @@ class DatabaseEngine(NamedTuple):
     """
     data_directory: DataDirectory | Absent
     periodic_saves: PeriodicSaves | Absent
+    logins: LoginTransfer | Absent
+    has_logins_in_data: bool
+    """Whether a copy of its files brings their users and passwords along."""
     has_unlogged_tables: bool
     """Whether it can have tables that it empties when it starts on a copy of a running server's files."""

@@ -11,6 +11,7 @@ from swarmlet.features.deployments.driver import Driver
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.deployments.probation.duty import ProbationDuty
 from swarmlet.features.deployments.probation.reporting import OutcomeReporter
+from swarmlet.features.deployments.refresh.logins import LoginServer
 from swarmlet.features.deployments.witnesses import Witness
 from swarmlet.model.deployments import SAVED_DATA
 from swarmlet.model.probation import PROBATION_LEVEL
@@ -39,6 +40,7 @@ class DeploymentsComponent(AgentComponent):
         self._witness = Witness(
             cluster.consensus, cluster.network, agent.get(TrafficWatches), agent.get(LocalTaskTable), agent.get(Runtime)
         )
+        self._login_server = LoginServer(cluster.network, agent.get(LocalTaskTable), agent.get(Runtime))
         self._reporter = OutcomeReporter(agent, cluster.network, agent.get(DataPlaneReports))
 
     @override

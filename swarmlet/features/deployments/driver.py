@@ -26,6 +26,7 @@ from swarmlet.features.deployments.core.progress import advance_deployments, may
 from swarmlet.features.deployments.endpoints import BUILD_SILENCE_S_MAX
 from swarmlet.features.deployments.late_trial import try_on_probation
 from swarmlet.features.deployments.logs import DeploymentLogs, name_log
+from swarmlet.features.deployments.refresh.work import Refresher
 from swarmlet.features.deployments.rehearsal import rehearse
 from swarmlet.features.deployments.task_output import list_failed_tasks, read_last_lines
 from swarmlet.features.deployments.undo import traffic
@@ -107,6 +108,8 @@ class Driver:
                         transactions.append(failure)
                 elif deployment.status.is_waiting:  # queued, rehearsing or held for approval
                     self._start_background_work(deployment, watch)
+                elif deployment.awaits_clone:
+                    self._start_stage(deployment, watch)
                 elif deployment.status is DeploymentStatus.HEALTHY:
                     self._start_late_trial(deployment, watch)
                 else:
@@ -146,7 +149,9 @@ class Driver:
         """Yield the deployments that are waiting, and each current one that may become healthy or needs a trial."""
         final_statuses = (DeploymentStatus.HEALTHY, DeploymentStatus.ROLLING_BACK)
         for stack, history in snapshot.state.deployments.items():
-            yield from (stored for stored in history.values() if stored.value.status.is_waiting)
+            for stored in history.values():
+                if stored.value.status.is_waiting or stored.value.awaits_clone:
+                    yield stored
             current = snapshot.state.current_deployment(stack)
             if current is None or not current.value.has_started:
                 continue
@@ -198,10 +203,13 @@ class Driver:
         """Begin to plan a queued deployment, or to rehearse one. Neither can happen during a snapshot or a restore."""
         is_blocked = find_blocking_deployment(self._term.state, deployment.stack) is not None
         is_waiting = deployment.status is DeploymentStatus.HELD or deployment.awaits_window(self._term.now())
-        if watch.has_background_work or is_blocked or is_waiting:
-            return
-        watch.has_background_work = True
-        self._term.spawn(self._work_on(Background(self._agent, self._term, self._logs, deployment), watch))
+        if not (is_blocked or is_waiting):
+            self._start_stage(deployment, watch)
+
+    def _start_stage(self, deployment: Deployment, watch: _Watch) -> None:
+        if not watch.has_background_work:
+            watch.has_background_work = True
+            self._term.spawn(self._work_on(Background(self._agent, self._term, self._logs, deployment), watch))
 
     def _start_late_trial(self, deployment: Deployment, watch: _Watch) -> None:
         if not watch.has_background_work:
@@ -264,12 +272,15 @@ class Driver:
             await background.plan()
             return
 
-        # The deployment is rehearsing. That can take hours, so stop at once if it is cancelled or superseded.
+        # A rehearsal or a sanitizer can take hours, so stop at once if the deployment is cancelled or superseded.
         async def stop_when_moved() -> None:
             await wait_until(background.has_moved, self._agent.consensus.replica.changed)
             raise DeploymentMoved
 
-        await run_with_background(rehearse(background, self._network), stop_when_moved())
+        if background.deployment.awaits_clone:
+            await run_with_background(Refresher(background, self._network).run(), stop_when_moved())
+        else:
+            await run_with_background(rehearse(background, self._network), stop_when_moved())
 
 
 def _summarize(error: SwarmletError) -> str:

@@ -49,6 +49,11 @@ class DeploymentView(ApiModel):
     commit: str = ""
     message: str = ""
     commit_author: str = ""
+    promoted_from: str = ""
+    promoted_number: int = 0
+    """For a promotion, the stack and the deployment whose files and images it has."""
+    refreshed_from: str = ""
+    """For a restore that brings another stack's sanitized data, that stack."""
     created_at: float
     activated_at: float = 0.0
     """When the stack got its services. 0 if it has not, so that no rollback can return to it."""
@@ -129,6 +134,22 @@ class LogView(ApiModel):
     """Lines of a deployment's log. A gap in their numbers stands for lines that were dropped from a long log."""
 
     lines: list[LogLine]
+
+
+class PromotionRequest(RequestModel):
+    """A request to deploy the files and the very images of another stack, with this stack's variables and secrets."""
+
+    source: str = Field(pattern=NAME_PATTERN)
+    """The other stack. The caller needs the permission `deploy` there too."""
+    source_deployment: int | None = Field(default=None, ge=1)
+    """One of its healthy deployments. Default: the last."""
+    origin: Literal[Origin.USER, Origin.MCP] = Origin.USER
+    rehearsal: Literal["only", "first"] | None = None
+    check: list[Annotated[str, Field(max_length=65_536)]] = Field(default_factory=list, max_length=256, repr=False)
+    starts: bool = True
+    snapshot: bool | None = None
+    accepted_risks: list[RiskId] = Field(default_factory=list, max_length=100)
+    """These options mean the same as in a `DeployRequest`."""
 
 
 class ApprovalRequest(RequestModel):
@@ -297,6 +318,26 @@ class RestoreReply(UndoReply):
     """The present data of a volume is out of reach, so another restore cannot bring it back."""
 
 
+class RefreshRequest(RequestModel):
+    """A request to replace a stack's data with a sanitized copy of another stack's. By default, of its present data."""
+
+    source: str = Field(pattern=NAME_PATTERN)
+    """The other stack. The caller needs the permissions `deploy` and `exec` there."""
+    sanitizer: list[Annotated[str, Field(max_length=65_536)]] = Field(min_length=2, max_length=256, repr=False)
+    """A service of the source and a command, which removes personal data from the copy."""
+    before: int | None = Field(default=None, ge=1)
+    at: float | None = Field(default=None, ge=0, le=1e10)
+    id: str = Field(default="", max_length=100)
+    """One of these selects earlier data of the source, as in a `RestoreRequest`."""
+
+
+class RefreshReply(UndoReply):
+    """The result of a refresh, which continues in the background."""
+
+    data_at: float
+    """The time of the source's data."""
+
+
 OPEN_DEPLOYMENT = Endpoint(
     "POST /v1/stacks/{stack}/deployments",
     in_stack(Permission.DEPLOY),
@@ -315,6 +356,14 @@ DEPLOY_STACK = Endpoint(
     reply=DeployReply,
     dry_run=DryRun.PLAN,
     consumes=("application/yaml", "application/x-yaml", "text/yaml"),
+)
+PROMOTE_DEPLOYMENT = Endpoint(
+    "POST /v1/stacks/{stack}/promotions",
+    in_stack(Permission.DEPLOY),
+    body=PromotionRequest,
+    reply=DeployReply,
+    dry_run=DryRun.PLAN,
+    shown_by="swarmlet history {stack}",
 )
 APPROVE_DEPLOYMENT = Endpoint(
     "POST /v1/stacks/{stack}/deployments/{number}/approvals",
@@ -348,6 +397,14 @@ ROLL_BACK_STACK = Endpoint(
 )
 GET_TIMELINE = Endpoint(
     "GET /v1/stacks/{stack}/timeline", in_stack(Permission.READ), query=TimelineQuery, reply=list[RestorePointView]
+)
+REFRESH_STACK = Endpoint(
+    "POST /v1/stacks/{stack}/refresh",
+    in_stack(Permission.DEPLOY),
+    body=RefreshRequest,
+    reply=RefreshReply,
+    dry_run=DryRun.REPLY,
+    destroys=True,
 )
 RESTORE_STACK = Endpoint(
     "POST /v1/stacks/{stack}/restore",

@@ -11,10 +11,18 @@ if TYPE_CHECKING:
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
     from swarmlet.features.deployments.component import DeploymentsComponent
-    from swarmlet.features.deployments.routes import dry_runs, history, requests, restores, rollbacks
+    from swarmlet.features.deployments.routes import (
+        dry_runs,
+        history,
+        promotions,
+        refreshes,
+        requests,
+        restores,
+        rollbacks,
+    )
 
-    routes = [dry_runs.routes, history.routes, requests.routes, restores.routes, rollbacks.routes]
-    return AgentParts(routes=routes, components=[DeploymentsComponent])
+    modules = (dry_runs, history, promotions, refreshes, requests, restores, rollbacks)
+    return AgentParts(routes=[module.routes for module in modules], components=[DeploymentsComponent])
 
 
 DEPLOYMENTS = Feature(

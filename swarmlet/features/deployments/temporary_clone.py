@@ -110,13 +110,7 @@ class TemporaryClone:
 
     def label_volumes(self) -> dict[str, str]:
         """Return a label for each volume's name that is the same in every clone, such as `data` or `web:/cache`."""
-        labels = {}
-        for volume in self._state.volumes_of_stack(self.name):
-            if volume.service:
-                labels[volume.name] = f"{volume.service.removeprefix(f'{self.name}.')}:{volume.target}"
-            else:
-                labels[volume.name] = volume.name.removeprefix(f"{self.name}_")
-        return labels
+        return {volume.name: volume.label for volume in self._state.volumes_of_stack(self.name)}
 
     def find_shortage(self) -> str:
         """Return the obstacle if a service has failed for lack of a node or of time."""

@@ -10,7 +10,7 @@ Images that exist only on the nodes cause no registry request.
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 
 from msgspec import Struct
@@ -91,6 +91,8 @@ class ImagePinner:
         self.unbuilt: frozenset[str] = frozenset()
         """In a dry run: the images that the deploy would build."""
         self.warnings: list[WarningText] = []
+        self.awaited_digests: Collection[str] = ()
+        """In a dry run: the digests of the images that the deploy would first copy from another stack."""
         self.refuses_missing = True
         """Whether an upstream image must exist. A restore clears this, so that a deleted image cannot block it."""
 
@@ -141,7 +143,8 @@ class ImagePinner:
                 }
             )
             key = SERVICES + service_id(self._stack, service.name)
-            if is_dry_run and service.template.image.endswith(UNBUILT_DIGEST):
+            is_awaited = outcome.is_missing and service.template.image.endswith(tuple(self.awaited_digests))
+            if is_dry_run and (is_awaited or service.template.image.endswith(UNBUILT_DIGEST)):
                 self._note_unbuilt(service)
             else:
                 problems = self._find_problems(service, outcome, is_pinned=is_pinned)

@@ -261,7 +261,9 @@ class ActionRunner:
                 await self._snapshot_origins(list(source.origins.values()), snapshot, progress)
             await store.copy_to_incoming(volume.ref, operation.id, snapshot=snapshot, origin=origin, progress=progress)
         else:
-            archive = self._calls.fetch_snapshot(source.node, volume.ref, source.names[volume.name])
+            archive = self._calls.fetch_snapshot(
+                source.node, source.origins.get(volume.name, volume.ref), source.names[volume.name]
+            )
             async with aclosing(archive) as chunks:
                 await store.import_tar(volume.id, operation.id, count_bytes(chunks, progress))
 

@@ -159,6 +159,9 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "ReceiverKind.heartbeat": VersionedFeature(5, "a heartbeat"),
     "AlertRule.dns-not-following": VersionedFeature(5, "DNS failover"),
     "VolumeOperation.converts_on_target": VersionedFeature(6, "a conversion on another node"),
+    "RestoreRecord.clone": VersionedFeature(7, "a restore into another stack"),
+    "Deployment.promoted_from": VersionedFeature(7, "promotions", instead=DowngradeAction.DEFAULT),
+    "Deployment.promoted_number": VersionedFeature(7, "promotions", instead=DowngradeAction.DEFAULT),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 

@@ -15,5 +15,7 @@ ENGINE = DatabaseEngine(
     build_guard=Absent("The server brings its own collations."),
     data_directory=Absent("Its settings are not read, so a change of its directory raises no risk."),
     periodic_saves=Absent("It keeps a journal."),
+    logins=Absent("None is written, so a refresh leaves its volumes alone."),
+    has_logins_in_data=True,
     has_unlogged_tables=False,
 )

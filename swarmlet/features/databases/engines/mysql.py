@@ -22,6 +22,7 @@ from swarmlet.features.databases.interface import (
     Profiling,
 )
 from swarmlet.features.databases.locks import ROWS_MAX, STATEMENT_CHARACTERS_MAX, HeldLock, Name, find_written_table
+from swarmlet.features.databases.logins import Account, LoginsRefused, LoginTransfer
 from swarmlet.features.databases.shell import DUMP_FUNCTIONS, LOGIN_FUNCTIONS
 from swarmlet.features.databases.sql import (
     Catalog,
@@ -105,6 +106,16 @@ check=$(sql -e 'SET GLOBAL max_allowed_packet = 1073741824; SELECT @@datadir')/.
   fi
 } | sql --max-allowed-packet=1G >/dev/null
 """
+
+# The health check of MariaDB's image has its password on the volume, so that account stays with its files.
+_LIST_LOGINS = r"""
+sql -e "SELECT CONCAT('version ', HEX(VERSION()));
+  SELECT CONCAT('database ', HEX(schema_name)) FROM information_schema.schemata;
+  SELECT CONCAT('account ', HEX(user), ' ', HEX(host), ' ', HEX(plugin), ' ', HEX(IFNULL(authentication_string, '')))
+    FROM mysql.user WHERE host <> '' AND user NOT IN ('healthcheck', 'mariadb.sys') AND user NOT LIKE 'mysql.%';
+  SELECT 'listed'"
+"""
+_PLAIN_NAME = re.compile(rb"[\w.%:/ -]*")
 
 # A rehearsal's login makes no assumption about the image.
 # MySQL hides the tables that a user may not read. A login therefore counts only if it may read everything, or as many
@@ -365,6 +376,30 @@ def _list_checked_columns(constraints: list[ConstraintRow]) -> list[ConstraintRo
     return rows
 
 
+def _build_login_script(wanted: tuple[Account, ...], foreign: tuple[Account, ...]) -> str:
+    statements = ["SET sql_log_bin = 0;"]
+    for account in wanted:
+        # Only MySQL has hashes that are no text, and only it takes them in hexadecimal.
+        is_text = re.fullmatch(rb"[\w*+/=:$-]*", account.password_hash)
+        password_hash = f"'{account.password_hash.decode()}'" if is_text else f"0x{account.password_hash.hex()}"
+        statements.append(
+            f"ALTER USER {_name_account(account)} IDENTIFIED WITH {_quote(account.method)} AS {password_hash};"
+        )
+    statements += [f"ALTER USER {_name_account(account)} ACCOUNT LOCK;" for account in foreign]
+    changes = "\n".join(statements)
+    return f"{_CLIENT}sql <<'SQL'\n{changes}\nSQL\n"
+
+
+def _name_account(account: Account) -> str:
+    return f"{_quote(account.name)}@{_quote(account.host)}"
+
+
+def _quote(name: bytes) -> str:
+    if not _PLAIN_NAME.fullmatch(name):
+        raise LoginsRefused("the name of one of its users has unusual characters. Rename that user")
+    return f"'{name.decode()}'"
+
+
 ENGINE = DatabaseEngine(
     kind=DatabaseKind.MYSQL,
     name="MySQL",
@@ -391,5 +426,7 @@ ENGINE = DatabaseEngine(
     build_guard=Absent("The server brings its own collations."),
     data_directory=DataDirectory("/var/lib/mysql", options=("--datadir",)),
     periodic_saves=Absent("It logs its commits."),
+    logins=LoginTransfer(_CLIENT + _LIST_LOGINS, _build_login_script, are_versions_strict=False),
+    has_logins_in_data=True,
     has_unlogged_tables=False,
 )

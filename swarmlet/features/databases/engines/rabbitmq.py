@@ -16,5 +16,7 @@ ENGINE = DatabaseEngine(
     build_guard=Absent("Its files do not depend on the image's libraries."),
     data_directory=Absent("Its settings are not read, so a change of its directory raises no risk."),
     periodic_saves=Absent("Its clients choose which messages it writes to disk."),
+    logins=Absent("None is written, so a refresh leaves its volumes alone."),
+    has_logins_in_data=True,
     has_unlogged_tables=False,
 )

@@ -102,5 +102,7 @@ ENGINE = DatabaseEngine(
     build_guard=Absent("Its files do not depend on the image's libraries."),
     data_directory=Absent("Its `dir` is not read from a template. The flush fails if that is not on a volume."),
     periodic_saves=PeriodicSaves(log_option="--appendonly yes", has_log=_has_append_only_file),
+    logins=Absent("Its passwords are in its configuration."),
+    has_logins_in_data=False,
     has_unlogged_tables=False,
 )

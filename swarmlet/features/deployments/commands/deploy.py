@@ -5,14 +5,18 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import chain
 from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequest, StackView
+from swarmlet.cli.arguments import build_validated_request
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health
 from swarmlet.cli.failures import RISK_STATUS
@@ -49,7 +53,9 @@ from swarmlet.features.deployments.endpoints import (
     DEPLOY_STACK,
     GET_DEPLOYMENT,
     OPEN_DEPLOYMENT,
+    PROMOTE_DEPLOYMENT,
     DeploymentView,
+    PromotionRequest,
 )
 from swarmlet.features.projects.commands.compose_files import (
     FilesOption,
@@ -57,7 +63,7 @@ from swarmlet.features.projects.commands.compose_files import (
     ProjectArgument,
     build_encrypted_deploy_request,
 )
-from swarmlet.features.projects.commands.names import resolve_stack
+from swarmlet.features.projects.commands.names import require_own_project, resolve_stack
 from swarmlet.features.server_loss.client import describe_changed_loss, fetch_losses
 from swarmlet.features.server_loss.schema import StackLossView
 from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
@@ -84,6 +90,16 @@ def deploy(
     stack: ProjectArgument = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
+    source: Annotated[
+        str,
+        typer.Option(
+            "--from",
+            metavar="STACK",
+            show_default=False,
+            help="Promote the files and images of this stack's last healthy deployment. Variables stay your own.",
+            autocompletion=complete_names(LIST_STACKS),
+        ),
+    ] = "",
     remote: RemoteOption = False,
     no_build: NoBuildOption = False,
     pull: PullOption = False,
@@ -131,6 +147,29 @@ def deploy(
         raise typer.BadParameter("--rehearse starts a clone, so omit --no-start and --dry-run")
 
     check_command = split_service_command(check)
+    may_ask = is_interactive() and not yes
+    follow = partial(_follow, waits=not (detach or no_start), is_rehearsed=rehearse, timeout_s=timeout, may_ask=may_ask)
+    intent = DeploymentIntent(commit=commit, origin=Origin.MCP if MCP_VARIABLE in os.environ else Origin.USER)
+    if rehearse:
+        intent.rehearsal = "first" if apply else "only"
+
+    if source:
+        if files or profile or remote or no_build or pull or commit:
+            cause = "--from takes the files, the images and the commit from that stack"
+            raise typer.BadParameter(f"{cause}, so omit -f, --profile, --remote, --no-build, --pull and --commit")
+        promotion = build_validated_request(
+            PromotionRequest,
+            source=source,
+            origin=intent.origin,
+            rehearsal=intent.rehearsal,
+            check=check_command,
+            starts=not no_start,
+            snapshot=snapshot,
+            accepted_risks=accept_risk or [],
+        )
+        _promote(resolve_stack(stack) or require_own_project(), promotion, follow, timeout)
+        return
+
     stack, project = read_project(files, profile, resolve_stack(stack))
     client = connect()
     check_docker_volumes(client, stack, project, accept_risk or [])
@@ -157,8 +196,7 @@ def deploy(
         return
 
     # The deployment is recorded before the build, so that the history has it even if that fails.
-    intent = _describe_intent(project, commit, rehearses=rehearse, applies=apply)
-    opened = client.call(OPEN_DEPLOYMENT, stack, body=intent)
+    opened = client.call(OPEN_DEPLOYMENT, stack, body=_with_commit_details(intent, project))
     number = opened.number
 
     # Build the images while their output goes to the deployment's log, and then send the files.
@@ -172,24 +210,48 @@ def deploy(
         with limit_slow_responses(timeout):
             reply = retry_after_remedies(client, stack, lambda: deploy_with_uploads(client, stack, request))
 
+    follow(client, stack, reply, progress, earlier_losses)
+
+
+def _promote(stack: str, request: PromotionRequest, follow: Callable[..., None], timeout_s: float | None) -> None:
+    """Have the cluster deploy another stack's release, and follow that deployment. A dry run exits with its plan."""
+    client = connect()
+    progress = ProgressPrinter()
+    earlier_losses = [] if DRY_RUN.get() else fetch_losses(client, stack)
+    with limit_slow_responses(timeout_s):
+        reply = retry_after_remedies(client, stack, partial(client.call, PROMOTE_DEPLOYMENT, stack, body=request))
+    follow(client, stack, reply, progress, earlier_losses)
+
+
+def _follow(
+    client: ApiClient,
+    stack: str,
+    reply: DeployReply,
+    progress: ProgressPrinter,
+    earlier_losses: Sequence[StackLossView] | None,
+    *,
+    waits: bool,
+    is_rehearsed: bool,
+    timeout_s: float | None,
+    may_ask: bool,
+) -> None:
+    """Print the plan of an accepted deploy, have it approved if it is held, and watch it."""
     _print_plan(reply)
-    may_ask = is_interactive() and not yes
+    number = reply.deployment
     if reply.status is DeploymentStatus.HELD:
         _approve_or_exit(client, client.latest.call(GET_DEPLOYMENT, stack, str(number)), may_ask=may_ask)
-    if detach or no_start:
-        outcome = "rehearsing" if rehearse else "committed"
+    if waits:
+        watch_deployment(client, stack, reply, progress, timeout_s, may_ask=may_ask, earlier_losses=earlier_losses)
+    else:
+        outcome = "rehearsing" if is_rehearsed else "committed"
         print_result(reply, f"{stack}: {outcome}, {summarize_changes(reply)} (deployment {number})")
-        return
-    watch_deployment(client, stack, reply, progress, timeout, may_ask=may_ask, earlier_losses=earlier_losses)
 
 
-def _describe_intent(project: ComposeInputs, commit: str, *, rehearses: bool, applies: bool) -> DeploymentIntent:
+def _with_commit_details(intent: DeploymentIntent, project: ComposeInputs) -> DeploymentIntent:
     """Return what the history shows of a deployment, with the commit's author and message if Git knows them."""
-    intent = DeploymentIntent(commit=commit, origin=Origin.MCP if MCP_VARIABLE in os.environ else Origin.USER)
-    if rehearses:
-        intent.rehearsal = "first" if applies else "only"
-    if commit:
-        command = ["git", "log", "--max-count=1", "--no-show-signature", "--format=%an%n%s", commit, "--"]
+    intent = intent.model_copy()
+    if intent.commit:
+        command = ["git", "log", "--max-count=1", "--no-show-signature", "--format=%an%n%s", intent.commit, "--"]
         with suppress(OSError, subprocess.SubprocessError):
             git_log = subprocess.run(
                 command, cwd=project.folder or None, capture_output=True, timeout=GIT_TIMEOUT_S, check=True
@@ -223,6 +285,8 @@ def _end_on_error(log: BuildLog, project: ComposeInputs) -> Iterator[None]:
 def _print_plan(reply: DeployReply) -> None:
     print_warnings(*reply.warnings)
     if not is_machine_readable():
+        for note in reply.notes:
+            print_text(note)
         for line in (*format_volume_changes(reply.volumes, reply.sent_paths), *format_saved_files(reply.saved_files)):
             print(line)
     for line in format_risks(risk for risk in reply.risks if risk.approved_by):

@@ -190,7 +190,8 @@ def _format_summary(view: DeploymentView) -> Iterator[str]:
 
 
 def _list_remarks(view: DeploymentView) -> list[str]:
-    remarks = [describe_rollback(view), view.progress, view.reason, *view.notes, _describe_probation(view)]
+    promotion = f"from deployment {view.promoted_number} of {view.promoted_from}" if view.promoted_from else ""
+    remarks = [describe_rollback(view), promotion, view.progress, view.reason, *view.notes, _describe_probation(view)]
     if view.status is DeploymentStatus.HELD:
         risk_ids = ", ".join(risk.id for risk in view.risks if not risk.approved_by)
         remarks.append(f"{risk_ids}: see 'swarmlet approve {view.stack} {view.number}'")

@@ -26,7 +26,8 @@ from swarmlet.errors import ActionFailed
 from swarmlet.features.backups.commands import volume_restore
 from swarmlet.features.backups.endpoints import GET_VOLUME_BACKUPS
 from swarmlet.features.backups.schema import LATEST
-from swarmlet.features.clones.commands.clone import wait_until_created
+from swarmlet.features.clones.commands.clone import split_service_command, wait_until_created
+from swarmlet.features.deployments.commands.refresh import refresh
 from swarmlet.features.deployments.commands.timeline import show_timeline
 from swarmlet.features.deployments.commands.undo import (
     format_notes,
@@ -40,6 +41,7 @@ from swarmlet.features.deployments.commands.watching import require_success
 from swarmlet.features.deployments.endpoints import (
     GET_TIMELINE,
     RESTORE_STACK,
+    RefreshRequest,
     RestoreReply,
     RestoreRequest,
     TimelineQuery,
@@ -94,6 +96,19 @@ def restore(
     name: Annotated[
         str, typer.Option("--as", metavar="NAME", show_default=False, help="Restore a copy, and replace nothing.")
     ] = "",
+    into: Annotated[
+        str,
+        typer.Option(
+            metavar="STACK",
+            show_default=False,
+            help="Replace the data of this other stack, such as staging. Needs --sanitize.",
+            autocompletion=complete_names(LIST_STACKS),
+        ),
+    ] = "",
+    sanitize: Annotated[
+        str | None,
+        typer.Option(metavar="'SERVICE COMMAND'", help="With --into: remove personal data with this command first."),
+    ] = None,
     volume: Annotated[
         str,
         typer.Option(
@@ -124,6 +139,9 @@ def restore(
 
     With --as, the copy is an isolated clone: it has no outbound network, published ports or schedules. With --volume,
     --from also takes the name of a snapshot or 'latest' for the newest backup, and --node moves the volume.
+
+    With --into, the other stack gets the data, by default the present one, once the sanitizer has succeeded on an
+    isolated copy. It keeps its own code, variables and database passwords.
     """
     choice_count = [before is not None, bool(at), bool(id_)].count(True)
     if choice_count > 1:
@@ -133,6 +151,20 @@ def restore(
     if volume and (repository or timeout is not None):
         raise typer.BadParameter("--repository and --timeout apply to a whole stack, not to --volume")
     query = TimelineQuery(before=before, at=_parse_past_time(at) if at else None, force=force)
+
+    if into or sanitize:
+        if name or volume or repository or again or force:
+            raise typer.BadParameter("--into takes neither --as, --volume, --repository, --again nor --force")
+        if not (into and sanitize):
+            raise typer.BadParameter(
+                "--into and --sanitize need each other. If nothing is personal, pass 'SERVICE true'"
+            )
+        selection = {"before": before, "at": None if at == NOW else query.at, "id": id_}
+        source_stack = stack or require_own_project()
+        sanitizer = split_service_command(sanitize)
+        refreshing = build_validated_request(RefreshRequest, source=source_stack, sanitizer=sanitizer, **selection)
+        refresh(into, refreshing, detach=detach, timeout_s=timeout, yes=yes)
+        return
 
     if volume:
         client = connect()

@@ -181,6 +181,8 @@ def require_success(client: ApiClient, view: DeploymentView) -> None:
 
 def describe_rollback(view: DeploymentView) -> str:
     """Describe what a rollback returns to; empty for any other deployment."""
+    if view.refreshed_from:
+        return f"the sanitized data of {view.refreshed_from} as of {format_time(view.data_at, 'second')}"
     if view.rolled_back_service:
         return f"a rollback of {view.rolled_back_service}"
     data = f" with the data of {format_time(view.data_at, 'second')}" if view.data_at else ""

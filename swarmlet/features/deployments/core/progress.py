@@ -7,8 +7,10 @@ Everything follows from committed state and from the nodes' reports, so a new le
 
 from collections.abc import Iterator
 
+from swarmlet.features.clones.lifecycle import describe_clone_progress
 from swarmlet.features.deployments.probation import response
 from swarmlet.features.deployments.probation.verdicts import begin_probation
+from swarmlet.features.deployments.refresh.planning import advance_clone
 from swarmlet.features.deployments.stages import awaited_data, overlap
 from swarmlet.features.deployments.stages.conversions import advance_conversion, fail_conversion
 from swarmlet.features.deployments.stages.restore import advance_restore, fail_restore
@@ -87,6 +89,9 @@ def describe_volume_work(inputs: ReconcileInput, deployment: Deployment) -> str:
         return "waiting for the old tasks to stop"
     if deployment.status is DeploymentStatus.CONVERTING and not deployment.operations:
         return "waiting to convert the data"
+    if deployment.awaits_clone:
+        clone = inputs.state.clones.get(deployment.refresh_clone)
+        return (describe_clone_progress(inputs, clone.value) if clone else "") or "preparing the sanitized data"
     if not deployment.operations:
         try:
             # The result is discarded: only an error is of interest, which says why no snapshot can begin.
@@ -131,6 +136,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName) -> Iterator[Transac
             yield build_status(stored, awaited_data.resume_deployment(deployment, inputs.now))
         elif is_held and _has_rival_withdrawn(state, deployment):
             yield build_status(stored, deployment.with_status(DeploymentStatus.QUEUED, inputs.now))
+        yield advance_clone(inputs, deployment)
         yield from (build_stack_removal(state, clone) for clone in _list_unneeded_clones(state, deployment))
 
     current = state.current_deployment(stack)
@@ -150,7 +156,9 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName) -> Iterator[Transac
 
 
 def _list_unneeded_clones(state: ClusterState, deployment: Deployment) -> list[StackName]:
-    """Return the clones that are left of a deployment's rehearsal, or of its trial, after that has ended."""
+    """Return the clones that are left of a deployment's rehearsal, or of its trial or refresh, after that has ended."""
+    if deployment.refresh_clone in state.stacks and deployment.status is not DeploymentStatus.RESTORING:
+        return [StackName(deployment.refresh_clone)]
     rehearsal = deployment.rehearsal
     if rehearsal is None or deployment.status is DeploymentStatus.REHEARSING:
         return []
@@ -224,6 +232,8 @@ def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) 
         may_run = any(overlap.may_still_write(inputs, deployment.stack, task.value) for task in state.tasks.values())
         return build_start(inputs, stored) if is_overdue or not may_run else None
 
+    if deployment.awaits_clone:
+        return None  # the driver prepares it
     operations = _find_operations(state, deployment)
     error = next((operation.error for operation in operations if operation.step is OperationStep.FAILED), "")
     if len(operations) < len(deployment.operations):

@@ -4,7 +4,7 @@ The node that receives a request plans it first, so that the client learns of an
 plans it again with the same code after each wait, since the cluster may have changed.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple, Self
 
 from msgspec.structs import replace
@@ -66,8 +66,12 @@ class Planner:
         _, plan = await self._plan(deployment, is_dry_run=False)
         return plan
 
-    async def preview(self, deployment: Deployment) -> tuple[Plan, Transaction]:
-        """Return the plan of a dry run, and the transaction to simulate. It has no secrets, so never commit it."""
+    async def preview(self, deployment: Deployment, awaited_digests: Collection[str] = ()) -> tuple[Plan, Transaction]:
+        """Return the plan of a dry run, and the transaction to simulate. It has no secrets, so never commit it.
+
+        `awaited_digests` are those of the images that the real request would first give the stack.
+        """
+        self._images.awaited_digests = awaited_digests
         plans = []
 
         async def build(_state: ClusterState) -> Transaction:

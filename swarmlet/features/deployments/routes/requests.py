@@ -20,6 +20,7 @@ from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.deployments.plan import gate
 from swarmlet.features.deployments.plan.inputs import Inputs
 from swarmlet.features.deployments.plan.planning import Planner, Step
+from swarmlet.features.deployments.plan.promotion import Promotion
 from swarmlet.features.deployments.plan.replies import describe_repetition
 from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.features.secrets.changes import parse_secret_value
@@ -89,22 +90,25 @@ async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
 
     A deployment with risks is `held`, and changes nothing until they are approved.
     """
-    stack = StackName(call.path["stack"])
-    inputs = await _read_inputs(call)
-    request = inputs.request
-    planner = await Planner.load(call.agent, stack, inputs)
+    planner = await Planner.load(call.agent, StackName(call.path["stack"]), await _read_inputs(call))
+    return await submit_deployment(call, planner)
+
+
+async def submit_deployment(call: Call, planner: Planner, promotion: Promotion | None = None) -> DeployReply:
+    """Plan a parsed request, and commit its deployment. A dry run ends here."""
+    request = planner.inputs.request
     if request.check and request.check[0] not in planner.parsed_stack.services:
         cause = f"a check begins with a service, and the files have no service {quote_for_message(request.check[0])}"
         raise web.HTTPUnprocessableEntity(text=cause)
     if call.is_dry_run:
-        await _end_with_plan(call, planner, request)  # never returns
+        await _end_with_plan(call, planner, promotion)  # never returns
 
     async def build_step(state: ClusterState) -> Step:
         # A client that has built images has opened its deployment before, and names it. Any other gets a new one.
         if request.deployment is None:
             deployment = _create_deployment(call, state, request)
             _check_rehearsal(call, deployment, request)
-            return await planner.build_step(deployment, None)
+            return await planner.build_step(promotion.mark(deployment) if promotion else deployment, None)
         stored = _require_own_deployment(call, state, request.deployment)
         deployment = stored.value
         # Numbers start again when a stack is removed, so the number alone may name another client's deployment.
@@ -173,11 +177,12 @@ async def _read_inputs(call: Call[DeployRequest]) -> Inputs:
     return Inputs(request, secrets, call.principal)
 
 
-async def _end_with_plan(call: Call, planner: Planner, request: DeployRequest) -> None:
+async def _end_with_plan(call: Call, planner: Planner, promotion: Promotion | None) -> None:
     """End a dry run by raising `DryRunEnded` with the simulated effects and the risks of a deploy."""
+    request = planner.inputs.request
     deployment = create_deployment(call.state, StackName(call.path["stack"]), call.principal.name, call.now())
     deployment = deployment.model_copy(update={"commit": request.commit})
-    plan, transaction = await planner.preview(deployment)
+    plan, transaction = await planner.preview(deployment, promotion.list_pushed_digests() if promotion else ())
     deployment = gate.with_risks(deployment, plan.risks, request.accepted_risks, call.now())
     warnings = list(plan.warnings)
     if uncovered := await asyncio.to_thread(list_uncovered_data, plan.request.after, deployment.stack):
@@ -193,6 +198,7 @@ async def _end_with_plan(call: Call, planner: Planner, request: DeployRequest) -
         plan.request.mounted_files.sent,
         risks=build_risk_views(deployment),
         saved_files=plan.saved_files,
+        notes=promotion.list_notes() if promotion else (),
         reveals=request.reveals,
     )
 

@@ -104,7 +104,14 @@ def check_not_managed(repository: str) -> None:
 
 
 def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag: str, now: float) -> Transaction:
-    """Bind a tag of `repository` to a recorded image. An image of another repository is copied with its referrers.
+    """Bind a tag of `repository` to a recorded image, which `build_copy` copies there if necessary."""
+    binding = _make_tag_record(manifest.model_copy(update={"repository": repository}), tag, now)
+    tagging = Transaction((), (put(binding.key, binding),), reason=f"image {repository}:{tag} tagged")
+    return tagging.merge(build_copy(state, manifest, repository, now))
+
+
+def build_copy(state: ClusterState, manifest: ImageManifest, repository: str, now: float) -> Transaction:
+    """Give `repository` a recorded image with its referrers.
 
     The caller must have checked that the user may read the image. Raises `CatalogError` if some of its files are not
     stored in the cluster, as is usual for the other platforms of an upstream index.
@@ -126,9 +133,8 @@ def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag
                 if blob.value.copies < PUSHED_COPIES:
                     copied_records.append(blob.value.model_copy(update={"copies": PUSHED_COPIES}))
 
-    binding = _make_tag_record(manifest.model_copy(update={"repository": repository}), tag, now)
-    writes = tuple(put(record.key, record) for record in (*copied_records, binding))
-    reason = f"image {repository}:{tag} tagged"
+    writes = tuple(put(record.key, record) for record in copied_records)
+    reason = f"image {repository}@{manifest.digest} copied"
     return Transaction(tuple(preconditions), writes, reason=reason).merge(build_use(state, manifest))
 
 

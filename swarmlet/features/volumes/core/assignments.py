@@ -192,9 +192,13 @@ def may_fetch_deploy_snapshot(state: ClusterState, node: NodeId, caller: NodeId,
 
 def may_fetch_snapshot(state: ClusterState, node: NodeId, caller: NodeId, ref: VolumeRef, snapshot: str) -> bool:
     """Return whether a node may send a snapshot to the caller, as the target of a restore from it."""
-    stored = state.volumes.get(ref.name)
-    operation = state.operation_of(stored.value) if stored and stored.value.id == ref.id else None
-    if operation is None or operation.restore_from is None:
-        return False
-    source = operation.restore_from
-    return operation.target == caller and source.node == node and source.names.get(ref.name) == snapshot
+    for stored in state.volume_operations.values():
+        operation = stored.value
+        source = operation.restore_from
+        if operation.is_finished or source is None or (operation.target, source.node) != (caller, node):
+            continue
+        for restored in operation.volumes:
+            holder = source.origins.get(restored.name, restored)
+            if holder.id == ref.id and source.names.get(restored.name) == snapshot:
+                return True
+    return False

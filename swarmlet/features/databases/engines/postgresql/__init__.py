@@ -1,6 +1,6 @@
 """PostgreSQL: its logins, its flush for snapshots, its dumps, its profile and locks, and its changes of image."""
 
-from swarmlet.features.databases.engines.postgresql import client, conversion, dumps, snapshots, sort_order
+from swarmlet.features.databases.engines.postgresql import client, conversion, dumps, logins, snapshots, sort_order
 from swarmlet.features.databases.engines.postgresql.dialect import PostgresqlDialect
 from swarmlet.features.databases.engines.postgresql.locks import PostgresqlProbe
 from swarmlet.features.databases.interface import (
@@ -47,5 +47,7 @@ ENGINE = DatabaseEngine(
         "/var/lib/postgresql/data", variables=("PGDATA",), ambiguous_options=("-D", "data_directory")
     ),
     periodic_saves=Absent("It logs its commits."),
+    logins=logins.TRANSFER,
+    has_logins_in_data=True,
     has_unlogged_tables=True,
 )
