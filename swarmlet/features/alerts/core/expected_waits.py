@@ -13,9 +13,9 @@ from swarmlet.model.machines import MachineState
 from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.revision_links import is_init_service
-from swarmlet.model.state import ClusterState
-from swarmlet.model.volume_claims import blocking_operation, claims_of, list_replicas
-from swarmlet.model.volumes import OperationStep, Volume
+from swarmlet.model.volume_claims import blocking_operation
+from swarmlet.model.volumes import OperationStep
+from swarmlet.workloads.controllers.absences import list_volumes
 from swarmlet.workloads.controllers.dependencies import find_dependencies
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
@@ -133,11 +133,3 @@ class ExpectedWaits:
             return None
         pull = self._context.observed.nodes[task.node].find_pull(task.template.image)
         return pull.done_bytes if pull else 0
-
-
-def list_volumes(state: ClusterState, service: Service) -> list[Volume]:
-    """Return the existing volumes that a service's replicas mount, also while they have no tasks."""
-    names: set[str] = set()
-    for replica in list_replicas(state, service):
-        names.update(claim.name for claim in claims_of(state, service, replica.slot, replica.node))
-    return [state.volumes[name].value for name in sorted(names) if name in state.volumes]

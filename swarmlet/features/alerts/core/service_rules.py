@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from swarmlet.features.alerts.core.cluster_rules import MEDIUM_HOLD_S, SHORT_HOLD_S, AlertContext, format_distinct_names
-from swarmlet.features.alerts.core.expected_waits import ExpectedWaits, list_volumes
+from swarmlet.features.alerts.core.expected_waits import ExpectedWaits
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS
 from swarmlet.model.alerts import AlertRule
@@ -28,6 +28,7 @@ from swarmlet.model.revisions import NO_REVISION, RevisionOutcome, RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import CrashLoopAction, ServiceMode
+from swarmlet.workloads.controllers.absences import list_volumes
 from swarmlet.workloads.controllers.services import outage
 from swarmlet.workloads.controllers.stacks.deployments import is_rollback_accepted
 from swarmlet.workloads.controllers.view.task import slot_key
