@@ -45,7 +45,7 @@ def test_both_examples_run_the_same_commands() -> None:
 @pytest.mark.cluster
 def test_pipeline_deploys_and_previews_with_stored_variables(agent: Agent, tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text(COMPOSE)
-    (token_command,) = re.findall(r"(?m)^swarmlet (auth token .*)$", (DOCS / "guides/ci.md").read_text())
+    (token_command,) = re.findall(r"(?m)^swarmlet (auth token .*)$", (DOCS / "guides/git.md").read_text())
     environment = client_environment(agent, agent.cli(*shlex.split(token_command)).stdout.strip())
     environment["SWARMLET_ADDR"] = f"{agent.host.address}:8420"  # a loopback address needs no TLS
     environment |= {"PATH": f"{Path(SWARMLET).parent}:{environment['PATH']}", "PREVIEW": "shop-pr-12"}

@@ -1,4 +1,4 @@
-# Save as .github/workflows/deploy.yml. See docs/guides/ci.md for the secret and the two variables.
+# Save as .github/workflows/deploy.yml. See docs/guides/git.md for the secret and the two variables.
 name: deploy
 
 on:

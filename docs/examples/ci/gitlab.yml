@@ -1,4 +1,4 @@
-# Save as .gitlab-ci.yml. See docs/guides/ci.md for the variables SWARMLET_ADDR, SWARMLET_TOKEN and SWARMLET_SOURCE.
+# Save as .gitlab-ci.yml. See docs/guides/git.md for the variables SWARMLET_ADDR, SWARMLET_TOKEN and SWARMLET_SOURCE.
 default:
   image: python:3.15-trixie
   # Docker builds the services that have `build`. It needs a privileged runner; without builds, remove it.

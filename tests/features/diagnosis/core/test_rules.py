@@ -269,7 +269,7 @@ def test_only_a_database_refuses_a_login(line: str, expected: bool) -> None:
 
 
 def test_the_documentation_lists_every_cause() -> None:
-    page = (Path(__file__).parents[4] / "docs/guides/diagnose.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/reference/causes.md").read_text()
 
     assert set(re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE)) == set(RootCause)
 
