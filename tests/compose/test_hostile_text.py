@@ -1,4 +1,4 @@
-"""Injection through Compose values that reach firewall rules, paths or the engine (docs/guides/hardening.md)."""
+"""Injection through Compose values that reach firewall rules, paths or the engine (docs/concepts/threats.md)."""
 
 import json
 

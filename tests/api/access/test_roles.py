@@ -1,4 +1,4 @@
-"""Tokens and RBAC. The numbers in test names refer to the threats in docs/guides/access-control.md."""
+"""Tokens and RBAC. The numbers in test names refer to the threats in docs/concepts/threats.md."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Who may follow a repository, and what a request may store. Threat numbers: docs/guides/access-control.md."""
+"""Who may follow a repository, and what a request may store. Threat numbers: docs/concepts/threats.md."""
 
 import json
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Private values stay out of a task's status. Threat numbers: docs/guides/secrets.md."""
+"""Private values stay out of a task's status. Threat numbers: docs/concepts/threats.md."""
 
 import pytest
 

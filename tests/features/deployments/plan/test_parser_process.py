@@ -1,4 +1,4 @@
-"""The API parses Compose files in a child process. Threat numbers: docs/guides/access-control.md."""
+"""The API parses Compose files in a child process. Threat numbers: docs/concepts/threats.md."""
 
 import json
 from pathlib import Path
