@@ -14,6 +14,9 @@ from contextlib import contextmanager, suppress
 from swarmlet.errors import HEARTBEAT_PREFIX, escape_unprintable
 
 SILENCE_S = 4.5
+QUIET_SILENCE_S = 60.0
+QUIET_SILENCE_S_MAX = 300.0
+"""A quiet command's silences double up to this. CI systems end a job after ten silent minutes."""
 SAME_WAIT_GAP_S_MAX = 0.1
 """Blocks that follow each other within this time share one silence timer, like the many requests of an upload."""
 
@@ -26,6 +29,7 @@ class Heartbeat:
         """What the command is waiting for."""
         self._started_at = time.monotonic()
         self._is_muted = False
+        self._quiet_silence_s = 0.0
         self._active_lock = threading.Lock()
         self._last_output_at = -math.inf
         self._last_block_ended_at = -math.inf
@@ -57,19 +61,28 @@ class Heartbeat:
         finally:
             self._is_muted = False
 
-    def restart_clock(self) -> None:
-        """Count from now, so that heartbeats show the same times as a progress display that begins now."""
+    def restart_clock(self, *, is_quiet: bool = False) -> None:
+        """Count from now, so that heartbeats show the same times as a progress display that begins now.
+
+        With `is_quiet`, they are rare from now on, since a log keeps every line.
+        """
         self._started_at = time.monotonic()
+        self._quiet_silence_s = QUIET_SILENCE_S if is_quiet else 0.0
 
     def record_output(self) -> None:
         """Postpone the next heartbeat, because the command has just printed something."""
         self._last_output_at = time.monotonic()
 
+    @property
+    def _silence_s(self) -> float:
+        return self._quiet_silence_s or SILENCE_S
+
     def _run(self, ended: threading.Event) -> None:
-        """Print the status after every `SILENCE_S` without other output, until `ended` is set. Runs in a thread."""
-        while not ended.wait(self._last_output_at + SILENCE_S - time.monotonic()):
-            if time.monotonic() - self._last_output_at < SILENCE_S:
+        """Print the status after every silence without other output, until `ended` is set. Runs in a thread."""
+        while not ended.wait(self._last_output_at + self._silence_s - time.monotonic()):
+            if time.monotonic() - self._last_output_at < self._silence_s:
                 continue
+            self._quiet_silence_s = min(2 * self._quiet_silence_s, QUIET_SILENCE_S_MAX)
             self.record_output()
             # Write to the original stderr, because `--watch` captures `sys.stderr` until its refresh has ended.
             if not self._is_muted and sys.__stderr__ is not None:

@@ -5,6 +5,7 @@ import math
 import os
 import sys
 import time
+from collections import deque
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING, Literal
 
 from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.terminal import escape_output, print_exact
-from swarmlet.errors import escape_unprintable
+from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.model import quantities
 from swarmlet.model.warnings import WarningText, format_warning
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from swarmlet.api.schema.stacks import ServicePlanView
     from swarmlet.model.losses import Loss
 
+WITHHELD_LINES_MAX = 100
 AMOUNT_INTERVAL_S = 3.0
 """How often a changing amount, such as a byte count, is printed if rows cannot be updated in place."""
 
@@ -137,7 +139,10 @@ class ProgressPrinter:
     between starting and crashing is therefore stalled.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_quiet: bool = False) -> None:
+        """Create a display. A quiet one prints its lines only after a failure."""
+        self.is_quiet = is_quiet
+        self._withheld: deque[str] = deque(maxlen=WITHHELD_LINES_MAX)
         self.status = ""
         """The last line that was shown."""
         self.is_live = False
@@ -186,6 +191,24 @@ class ProgressPrinter:
             self._printed_rows[name] = status, amount
             self._print(f"{name} {text}")
 
+    def withhold(self, line: str) -> None:
+        """Keep a line for `explaining_failure`."""
+        self._withheld.append(line)
+
+    @contextmanager
+    def explaining_failure(self) -> Iterator[None]:
+        """Print the last lines that a quiet display has left out, to standard error, if a block raises an error."""
+        try:
+            yield
+        except SwarmletError:
+            while self._withheld:
+                print(escape_unprintable(self._withheld.popleft()), file=sys.stderr)
+            raise
+
+    def drop_withheld(self) -> None:
+        """Forget the lines of a step that has succeeded."""
+        self._withheld.clear()
+
     @contextmanager
     def live(self) -> Iterator[None]:
         """Update rows in place during a block, if there is a terminal. The block must not ask the user anything."""
@@ -209,8 +232,13 @@ class ProgressPrinter:
         self.status = line
         HEARTBEAT.status = line
         self._printed_at = time.monotonic()
-        if not is_machine_readable():
-            print(f"{self.elapsed_s:6.1f} s  {escape_unprintable(line)}", flush=True)
+        timed_line = f"{self.elapsed_s:6.1f} s  {line}"
+        if is_machine_readable():
+            return
+        if self.is_quiet:
+            self.withhold(timed_line)
+        else:
+            print(escape_unprintable(timed_line), flush=True)
             # If only stdout is redirected, the user has not seen this line, so the next heartbeat is not postponed.
             is_only_stdout_redirected = not sys.stdout.isatty() and sys.stderr.isatty()
             if not is_only_stdout_redirected:

@@ -217,6 +217,10 @@ class DeployReply(ApiModel):
     removed: list[str] = Field(default_factory=list)
     """Those of `changed` that it removes."""
     warnings: list[WarningText] = Field(default_factory=list)
+    repeated_warnings: list[WarningText] = Field(default_factory=list)
+    """Those of `warnings` that the stack's current deployment has had too."""
+    changes_addresses: bool = False
+    """Whether the stack gets other routes or published ports than it has."""
     revisions: dict[str, str] = Field(default_factory=dict)
     """The target revision of each service, by service id."""
     imported: list[str] = Field(default_factory=list)

@@ -22,7 +22,7 @@ import structlog
 
 from swarmlet.model.ids import Address, NodeId
 
-FORMAT = 1
+FORMAT = 2
 """Version of the agent's messages. Increment it on every change."""
 HEARTBEAT_INTERVAL_S = 5.0
 SOCKET_NAME = "dataplane.sock"

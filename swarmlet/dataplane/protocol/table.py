@@ -99,6 +99,8 @@ class Route(NamedTuple):
     """True if the service scales to zero when idle. The first client then waits for a task."""
     choice: BalancingOptions = DEFAULT_BALANCING
     """The load balancing options and connection limits."""
+    is_being_replaced: bool = False
+    """True while new tasks are on their way. Clients then wait as for a service that scales to zero."""
 
 
 NO_ROUTE = Route(ServiceId(""), ())
@@ -223,12 +225,14 @@ def _decode_route(
     callers: tuple[Any, ...] | None = None,
     scales_to_zero: bool = False,
     balancing_options: tuple[Any, ...] = (),
+    is_being_replaced: bool = False,
 ) -> Route:
     decoded = []
     for node, task, port, local_address, *other_fields in endpoints:
         decoded.append(RoutedEndpoint(node, task, port, local_address and Address(*local_address), *other_fields))
     allowed = callers and tuple(AllowedCaller(*fields) for fields in callers)
-    return Route(service, tuple(decoded), unheard, allowed, scales_to_zero, BalancingOptions(*balancing_options))
+    choice = BalancingOptions(*balancing_options)
+    return Route(service, tuple(decoded), unheard, allowed, scales_to_zero, choice, is_being_replaced)
 
 
 class RoutingTable:

@@ -24,7 +24,7 @@ UNCONFIRMED_TIMEOUT_S = 1.0
 RETRY_INTERVAL_S = 0.2
 """Delay before retrying after all endpoints have failed, unless the routing table changes first."""
 WAKE_TIMEOUT_S = 60.0
-"""Timeout for a service that is scaled to zero, whose node may have to pull the image first."""
+"""Timeout for a service that is scaled to zero or being replaced. Its node may have to pull the image first."""
 READY_WAIT_S = 2.0
 """How long a client waits for a ready task before it is sent to an unready one.
 
@@ -80,12 +80,16 @@ class EndpointConnector:
         `client` is the client's address, and `is_needed` returns whether it is still connected. Endpoints in
         `passed_over` are skipped in the first round. Returns False on timeout, or if the port is known to be closed.
         """
-        ready_deadline = self._loop.time() + READY_WAIT_S
-        deadline = self._loop.time() + (WAKE_TIMEOUT_S if self.route.scales_to_zero else CONNECT_TIMEOUT_S)
+        began_at = self._loop.time()
+        ready_deadline = began_at + READY_WAIT_S
+        deadline = began_at + CONNECT_TIMEOUT_S
         tried = set(passed_over)
         recorded_reason: Reason | None = None
         while is_needed():
             now = self._loop.time()
+            # The old tasks may leave the route before this node learns that new ones follow.
+            if self.route.scales_to_zero or self.route.is_being_replaced:
+                deadline = began_at + WAKE_TIMEOUT_S
             if now >= deadline:
                 return False
             chosen = first or self.balancer.select_endpoint(now, tried, client, has_waited=now >= ready_deadline)

@@ -45,7 +45,7 @@ from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId, service_id
 from swarmlet.model.objects import ADDRESSES, SUBNETS, DesiredTaskState, Task
 from swarmlet.model.observed import DISTANT_MS, ZONE_LABEL, Health, Liveness, ObservedState, Phase, TaskStatus
 from swarmlet.model.placeholders import build_task_variables, expand_placeholders
-from swarmlet.model.revisions import NO_REVISION
+from swarmlet.model.revisions import NO_REVISION, RolloutState
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits, Locality
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.ingress import SharedMiddleware
@@ -308,10 +308,18 @@ def _build_service_routes(
             routes[PublishedAddress(address, ANY_PORT)] = service_ip_route._replace(callers=allowed_callers)
 
         ready_endpoints = tuple(endpoint for endpoint in route.endpoints if not endpoint.is_unready)
-        ingress_route = route._replace(endpoints=ready_endpoints)
+        ingress_route = route._replace(endpoints=ready_endpoints, is_being_replaced=_is_being_replaced(state, service))
         for port in backend_ports:
             routes[backend_route_key(service, port)] = route_for_port(ingress_route, port)
     return routes
+
+
+def _is_being_replaced(state: ClusterState, id_: ServiceId) -> bool:
+    """Return whether a service is about to get new tasks. One with a volume has none that serves meanwhile."""
+    service = state.services[id_].value
+    rollout = state.rollouts.get(id_)
+    is_rolling_out = rollout is not None and rollout.value.state is RolloutState.RUNNING
+    return (is_rolling_out or bool(service.hold)) and service.spec.replicas > 0 and not service.is_stopped
 
 
 def _build_allowed_callers(spec: ServiceSpec) -> tuple[AllowedCaller, ...] | None:

@@ -80,6 +80,24 @@ async def test_request_is_retried_when_a_pooled_connection_was_closed() -> None:
             assert asked == number
 
 
+async def test_request_waits_longer_while_its_service_is_replaced(patience: None) -> None:
+    async with a_service() as web, an_ingress() as served:
+        served.route(is_being_replaced=True)
+        held = asyncio.create_task(served.ask(a_request("/", "GET", HOST, CLOSE)))
+        await asyncio.wait([held], timeout=3 * endpoints.CONNECT_TIMEOUT_S)
+        served.route(web.address)
+
+        assert (await held).startswith(b"HTTP/1.1 200 ")
+
+
+async def test_wait_for_a_replacement_has_a_limit(monkeypatch: pytest.MonkeyPatch, patience: None) -> None:
+    monkeypatch.setattr(endpoints, "WAKE_TIMEOUT_S", 0.5)
+    async with an_ingress() as served:
+        served.route(is_being_replaced=True)
+
+        assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).startswith(b"HTTP/1.1 503 ")
+
+
 async def test_error_page_gives_the_reason_and_leaks_no_address(patience: None) -> None:
     nobody = Address("127.0.0.1", a_free_port())
     async with an_ingress(a_rule("/shop")) as served:

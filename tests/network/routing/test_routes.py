@@ -12,10 +12,11 @@ from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
 from swarmlet.model.objects import DesiredTaskState, Node, NodeStatus, ServiceIp, Subnet
 from swarmlet.model.observed import Address, Health, Liveness, NodeFacts, Phase, TaskStatus
-from swarmlet.model.revisions import Rollout
+from swarmlet.model.revisions import Rollout, RolloutState
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits, Locality
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.spec import HealthCheck, HttpProbe, PublishedPort
 from swarmlet.network.routing.routes import (
     PortConflict,
@@ -164,6 +165,30 @@ def test_only_the_serving_revision_of_a_rollout_gets_traffic(serving: str, reach
     observed = observed_nodes({ALICE: [a_status(route, (8080, HERE)) for route in (one, two)]})
 
     assert tasks_of(RouteTable.from_state(state, observed, ALICE)) == reached
+
+
+@pytest.mark.parametrize(
+    ("fields", "rollout_state", "is_held"),
+    [
+        ({}, RolloutState.RUNNING, True),
+        ({"hold": "waits for the snapshot"}, RolloutState.DONE, True),
+        ({}, RolloutState.PAUSED, False),
+        ({}, RolloutState.DONE, False),
+        ({"is_stopped": True}, RolloutState.RUNNING, False),
+    ],
+)
+def test_ingress_holds_requests_only_while_new_tasks_are_on_their_way(fields, rollout_state, is_held):
+    service = a_service("web", TEMPLATE)
+    route = HttpRoute(host="shop.example.org", port=8080, policy=HttpPolicy())
+    spec = service.spec.model_copy(update={"ingress": (route,)})
+    state = a_state(service.model_copy(update={"spec": spec, **fields}))
+    rollout = Rollout(service=WEB, number=2, revision=service.revision, started_at=1.0, state=rollout_state)
+    state.put(rollout.key, encode(rollout), 9)
+
+    routes = RouteTable.from_state(state, observed_nodes({ALICE: []}), ALICE).routes
+
+    assert routes[routed.backend_route_key(WEB, 8080)].is_being_replaced is is_held
+    assert not routes[PORT_80].is_being_replaced
 
 
 def test_during_a_rollout_each_task_is_reached_on_its_own_revisions_ports() -> None:

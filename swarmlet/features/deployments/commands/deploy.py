@@ -24,6 +24,7 @@ from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.options import DRY_RUN, AcceptRiskOption, DryRunOption, is_interactive
 from swarmlet.cli.output import (
     ProgressPrinter,
+    format_count,
     is_machine_readable,
     print_if_machine_readable,
     print_result,
@@ -66,7 +67,7 @@ from swarmlet.features.projects.commands.compose_files import (
 from swarmlet.features.projects.commands.names import require_own_project, resolve_stack
 from swarmlet.features.server_loss.client import describe_changed_loss, fetch_losses
 from swarmlet.features.server_loss.schema import StackLossView
-from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
+from swarmlet.features.stacks.commands.endpoints_output import format_endpoints, summarize_urls
 from swarmlet.features.stacks.commands.images.build_step import (
     NoBuildOption,
     PullOption,
@@ -153,6 +154,9 @@ def deploy(
     if rehearse:
         intent.rehearsal = "first" if apply else "only"
 
+    # A rehearsal takes minutes, and the output of its check is a result.
+    progress = ProgressPrinter(is_quiet=not rehearse)
+    HEARTBEAT.restart_clock(is_quiet=progress.is_quiet)
     if source:
         if files or profile or remote or no_build or pull or commit:
             cause = "--from takes the files, the images and the commit from that stack"
@@ -167,14 +171,12 @@ def deploy(
             snapshot=snapshot,
             accepted_risks=accept_risk or [],
         )
-        _promote(resolve_stack(stack) or require_own_project(), promotion, follow, timeout)
+        _promote(resolve_stack(stack) or require_own_project(), promotion, progress, follow, timeout)
         return
 
     stack, project = read_project(files, profile, resolve_stack(stack))
     client = connect()
     check_docker_volumes(client, stack, project, accept_risk or [])
-    progress = ProgressPrinter()
-    HEARTBEAT.restart_clock()
 
     def build_request(log: BuildLog | None) -> DeployRequest:
         inputs = project
@@ -201,7 +203,7 @@ def deploy(
 
     # Build the images while their output goes to the deployment's log, and then send the files.
     log = BuildLog(client, stack, number)
-    with log.sending(), _end_on_error(log, project):
+    with log.sending(), _end_on_error(log, project), progress.explaining_failure():
         request = build_request(log)
         request.deployment = number
         request.opened_at = opened.opened_at
@@ -213,10 +215,15 @@ def deploy(
     follow(client, stack, reply, progress, earlier_losses)
 
 
-def _promote(stack: str, request: PromotionRequest, follow: Callable[..., None], timeout_s: float | None) -> None:
+def _promote(
+    stack: str,
+    request: PromotionRequest,
+    progress: ProgressPrinter,
+    follow: Callable[..., None],
+    timeout_s: float | None,
+) -> None:
     """Have the cluster deploy another stack's release, and follow that deployment. A dry run exits with its plan."""
     client = connect()
-    progress = ProgressPrinter()
     earlier_losses = [] if DRY_RUN.get() else fetch_losses(client, stack)
     with limit_slow_responses(timeout_s):
         reply = retry_after_remedies(client, stack, partial(client.call, PROMOTE_DEPLOYMENT, stack, body=request))
@@ -236,7 +243,7 @@ def _follow(
     may_ask: bool,
 ) -> None:
     """Print the plan of an accepted deploy, have it approved if it is held, and watch it."""
-    _print_plan(reply)
+    _print_plan(stack, reply)
     number = reply.deployment
     if reply.status is DeploymentStatus.HELD:
         _approve_or_exit(client, client.latest.call(GET_DEPLOYMENT, stack, str(number)), may_ask=may_ask)
@@ -282,12 +289,18 @@ def _end_on_error(log: BuildLog, project: ComposeInputs) -> Iterator[None]:
         raise
 
 
-def _print_plan(reply: DeployReply) -> None:
-    print_warnings(*reply.warnings)
+def _print_plan(stack: str, reply: DeployReply) -> None:
+    """Print what is new about a deploy."""
+    print_warnings(*(warning for warning in reply.warnings if warning not in reply.repeated_warnings))
+    if reply.repeated_warnings:
+        amount = format_count(len(reply.repeated_warnings), "earlier warning")
+        print(f"{amount} again: see 'swarmlet history {stack} {reply.deployment}'", file=sys.stderr)
     if not is_machine_readable():
         for note in reply.notes:
             print_text(note)
-        for line in (*format_volume_changes(reply.volumes, reply.sent_paths), *format_saved_files(reply.saved_files)):
+        sent_names = {path.volume for path in reply.sent_paths if path.is_changed}
+        volumes = [volume for volume in reply.volumes if volume.action != "keep" or volume.name in sent_names]
+        for line in (*format_volume_changes(volumes, reply.sent_paths), *format_saved_files(reply.saved_files)):
             print(line)
     for line in format_risks(risk for risk in reply.risks if risk.approved_by):
         print(line, file=sys.stderr)
@@ -322,7 +335,8 @@ def watch_deployment(
     It also prints what the loss of a server would do, unless `earlier_losses` says the same or is None.
     """
     watcher = Watcher(client, stack, reply.deployment, progress)
-    view = watcher.wait(timeout_s)
+    with progress.explaining_failure():
+        view = watcher.wait(timeout_s)
 
     # `wait` also returns when the deployment is held for approval. After an approval, the watch continues.
     is_report_shown = False
@@ -333,12 +347,13 @@ def watch_deployment(
         if view.status is not DeploymentStatus.HELD:
             break
         _approve_or_exit(client, view, may_ask=may_ask)
-        view = watcher.wait(timeout_s)
+        with progress.explaining_failure():
+            view = watcher.wait(timeout_s)
 
     if view.is_only_rehearsal:
         _report_rehearsal(client, view)
         return
-    with report_conflicts_on_failure(client, stack, reply):
+    with report_conflicts_on_failure(client, stack, reply), progress.explaining_failure():
         require_success(client, view)
     stack_view = _fetch_settled_stack(client, stack)
     changes = summarize_changes(reply, undelivered=report_deliveries(reply, stack_view.deliveries))
@@ -346,7 +361,10 @@ def watch_deployment(
     if earlier_losses is not None and not is_machine_readable():
         for line in describe_changed_loss(client, stack, earlier_losses):
             print_text(line)
-    print_result(stack_view, chain([summary], format_endpoints(client, stack_view)))
+    # `status` reports the DNS records and certificates of the addresses that the stack has had before.
+    is_brief = progress.is_quiet and not reply.changes_addresses
+    addresses = summarize_urls(stack_view) if is_brief else format_endpoints(client, stack_view)
+    print_result(stack_view, chain([summary], addresses))
 
 
 def _fetch_settled_stack(client: ApiClient, stack: str) -> StackView:

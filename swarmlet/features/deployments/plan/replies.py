@@ -1,5 +1,6 @@
 """Describe a plan in the reply to its deploy: what it changes, and the problems that do not prevent it."""
 
+from collections.abc import Hashable
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.features.deployments.plan.volume_changes import describe_volume_changes, refresh_sizes
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import ServiceId, StackName, service_id
+from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.model.warnings import WarningKind, WarningText, load_warnings
@@ -34,6 +36,9 @@ async def describe_plan(agent: AgentContext, before: ClusterSnapshot, parsed: "P
     after, reply = await run_in_deploy_thread(_describe_changes, before, parsed, plan)
     await refresh_sizes(agent, reply.volumes)
     reply.warnings += await forecast_distance_warnings(after, plan.request.change.stack)
+    current = before.state.current_deployment(plan.request.change.stack)
+    earlier_texts = current.value.warnings if current else ()
+    reply.repeated_warnings = [text for text in reply.warnings if text[:REASON_CHARS_MAX] in earlier_texts]
     return reply
 
 
@@ -73,12 +78,21 @@ def _describe_changes(
         changed=list(written_ids),
         removed=[id_ for id_ in written_ids if id_ not in services],
         warnings=_collect_warnings(before.state, after, parsed, plan, written_ids),
+        changes_addresses=_list_addresses(before.state, change.stack) != _list_addresses(state, change.stack),
         revisions={id_: service.revision for id_, service in services.items()},
         volumes=_describe_volumes(before, state, parsed, plan),
         sent_paths=list(plan.request.mounted_files.sent),
         saved_files=list(plan.saved_files),
     )
     return after, reply
+
+
+def _list_addresses(state: ClusterState, stack: StackName) -> set[Hashable]:
+    addresses = set[Hashable]()
+    for id_, stored in services_of_stack(state, stack).items():
+        addresses.update((id_, route.host, route.path) for route in stored.value.spec.ingress)
+        addresses.update((id_, port) for port in stored.value.spec.template.published_ports)
+    return addresses
 
 
 def _describe_volumes(

@@ -1,12 +1,20 @@
 """The addresses at which a deployed stack can be reached."""
 
 from collections.abc import Iterator
+from itertools import chain
 
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.client import ApiClient
 from swarmlet.errors import SwarmletError
 from swarmlet.features.ingress.commands.dns_records import describe_dns
 from swarmlet.features.ingress.endpoints import GET_INGRESS
+from swarmlet.model.quantities import format_name_list
+
+
+def summarize_urls(stack: StackView) -> Iterator[str]:
+    """Yield one line with a stack's first URLs, if it has any."""
+    if urls := list(dict.fromkeys(chain.from_iterable(service.urls for service in stack.services))):
+        yield f"  {format_name_list(urls)}"
 
 
 def format_endpoints(client: ApiClient, stack: StackView) -> Iterator[str]:

@@ -14,6 +14,7 @@ from swarmlet.client import ApiClient
 from swarmlet.compose import ComposeInputs, check_stack, parse_stack
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.images import NO_BUILD_DIGEST, UNBUILT_DIGEST
+from swarmlet.model.quantities import format_name_list
 
 RemoteOption = Annotated[
     bool, typer.Option("--remote", help="Build on a node, not with this machine's Docker or Podman.")
@@ -62,6 +63,9 @@ def with_built_images(
         built = {}
         for service in parsed.builds:
             built[service] = NO_BUILD_DIGEST if service in pulled_services else builder.update(service)
+    if progress.is_quiet and builder.built_services and not sys.stderr.isatty():
+        print(f"built {format_name_list(builder.built_services)} in {progress.elapsed_s:.1f} s", file=sys.stderr)
+    progress.drop_withheld()
     if unbuilt := [service for service, digest in built.items() if digest == UNBUILT_DIGEST]:
         contexts = dict.fromkeys(parsed.builds[service].context for service in unbuilt)
         print(escape_unprintable(f"{', '.join(unbuilt)}: would be built from {', '.join(contexts)}"), file=sys.stderr)

@@ -58,6 +58,7 @@ SOURCE_TAG_DIGITS = 24
 # Older Podman services kill a step if the thread that started it ends (containers/podman#17918).
 KILLED_BY_PODMAN = "while running runtime: signal: killed"
 KILLED_RETRIES_MAX = 2
+ROW_CHARACTERS_MAX = 60
 
 
 class _BuildKey(NamedTuple):
@@ -118,6 +119,8 @@ class StackBuilder:
         """The local engine's name for each image that it has built, by build context and platform."""
         self._builds: dict[_BuildKey, _FinishedBuild | ActionFailed] = {}
         """The result of each build so far. An error means that the platform is unavailable."""
+        self.built_services: list[str] = []
+        """The services that have got a new image."""
         self.cleanup = ExitStack()
         """The caller closes this after the last build, which removes the local engine's temporary tags."""
 
@@ -145,7 +148,7 @@ class StackBuilder:
             self._print_line(f"{service}: {spec.image} cannot be pulled, so it is built")
             return False
         reason = "its pull_policy prefers that" if spec.prefers_image else "its sources are not here"
-        self._show_status(service, f"using {spec.image} without a build, because {reason}", is_done=True)
+        self._show_status(service, f"using {spec.image} without a build, because {reason}", is_done=True, is_news=True)
         self._pulled_services.add(service)
         return True
 
@@ -320,6 +323,8 @@ class StackBuilder:
         if builders and service not in builders:
             outcome = f"same build as {min(builders)}, pushed"
         took_s = time.monotonic() - started_at
+        if builders:
+            self.built_services.append(service)
         self._show_status(service, f"{outcome} {shorten_digest(manifest.digest)} in {took_s:.1f} s", is_done=True)
         return manifest.digest
 
@@ -355,7 +360,7 @@ class StackBuilder:
         platforms = Platforms(platform, native_platform)
 
         def show(line: str) -> None:
-            self._print_line(f"{service} | {line.expandtabs()}")
+            self._show_output(service, line.expandtabs())
             if cause := explain_output(line, platforms):
                 recognized_causes.append(cause)
 
@@ -455,17 +460,35 @@ class StackBuilder:
             total = format_size(sum(size_bytes for _, size_bytes in layers.values()))
             self._progress.update_row(service, "pushing", f"[{done} of {total}]")
 
-        with nullcontext(update) if self._progress.is_live else show_layer_progress() as progress:
+        has_row = self._progress.is_live or self._progress.is_quiet
+        with nullcontext(update) if has_row else show_layer_progress() as progress:
             yield progress
 
-    def _show_status(self, service: str, status: str, *, is_done: bool = False) -> None:
-        """Show a service's status in its row of the live display, or else as a line on standard error."""
+    def _show_status(self, service: str, status: str, *, is_done: bool = False, is_news: bool = False) -> None:
+        """Show a service's status in its row of the live display, or else as a line on standard error.
+
+        A quiet display prints only news, which the user may not expect.
+        """
         HEARTBEAT.status = f"{service}: {status}"
         if self._progress.is_live:
             self._progress.update_row(service, status, is_done=is_done)
             self._record_line(f"{service}: {status}")
+        elif self._progress.is_quiet and not is_news:
+            self._progress.withhold(f"{service}: {status}")
+            self._record_line(f"{service}: {status}")
         else:
             self._print_line(f"{service}: {status}")
+
+    def _show_output(self, service: str, line: str) -> None:
+        """Show a line of a build. A quiet display has only the newest, in the service's row."""
+        if not self._progress.is_quiet:
+            self._print_line(f"{service} | {line}")
+            return
+        HEARTBEAT.status = f"{service} | {line}"
+        if self._progress.is_live:
+            self._progress.update_row(service, "building", f"| {line[:ROW_CHARACTERS_MAX]}")
+        self._progress.withhold(f"{service} | {line}")
+        self._record_line(f"{service} | {line}")
 
     def _print_line(self, line: str) -> None:
         print(escape_unprintable(line), file=sys.stderr, flush=True)
