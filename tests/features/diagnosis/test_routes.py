@@ -184,3 +184,30 @@ async def test_a_removed_node_is_not_called_down(server: AgentContext, has_succe
 
     assert facts.missing == ()
     assert [finding.cause for finding in find_root_causes(facts)] == ["out-of-memory"]
+
+
+def with_healthy_replicas(count: int) -> ClusterSnapshot:
+    moment = a_moment("one")
+    task = moment.state.tasks[TaskId("one")].value
+    statuses = {}
+    for slot, id_ in enumerate(["one", *(f"t{number}" for number in range(1, count))], 1):
+        replica = task.model_copy(update={"id": id_, "slot": slot})
+        moment.state.put(replica.key, encode(replica), 2)
+        statuses[id_] = TaskStatus(task=id_, service="shop.web", revision="r2", phase="running", health="healthy")
+    return replace(moment, observed=ObservedState({"one": replace(moment.observed.nodes["one"], tasks=statuses)}))
+
+
+async def test_a_sample_of_many_healthy_replicas_is_a_complete_diagnosis(server: AgentContext) -> None:
+    moment = with_healthy_replicas(node_evidence.EXAMINED_OF_A_SERVICE_MAX + 1)
+
+    facts = await node_evidence.gather_diagnosis_facts(server, moment, WEB, VIEWER)
+
+    assert not [gap for gap in facts.missing if "examined" in gap]
+
+
+async def test_failing_replicas_beyond_the_sample_make_a_diagnosis_incomplete(server: AgentContext) -> None:
+    moment = a_moment(*(f"node{number}" for number in range(node_evidence.EXAMINED_OF_A_SERVICE_MAX + 1)))
+
+    facts = await node_evidence.gather_diagnosis_facts(server, moment, WEB, VIEWER)
+
+    assert "6 tasks were examined, the others judged by their status: specify a task" in facts.missing

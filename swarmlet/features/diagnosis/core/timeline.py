@@ -54,9 +54,11 @@ def describe_own_output(case: TaskUnderDiagnosis) -> Iterator[str]:
     last_line_count = LAST_LINES_MAX if case.is_failing else 1
     last_messages = group_lines(case.run.lines)[:last_line_count]  # newest first
     quoted_texts = {message.group.text for message in case.ranked_messages[:OWN_LINES_MAX]}
+    last_line = next((line.text for line in reversed(case.run.lines) if line.text.strip()), "")
     for group in reversed(last_messages):
         if group.text not in quoted_texts:
-            yield f"its output ends with: {quote(group.text)}"
+            introduction = "its output ends with" if group.text == last_line else "it also printed"
+            yield f"{introduction}: {quote(group.text)}"
     if not case.run.lines and case.run.started_at:
         yield f"not read: {'; '.join(map(quote, case.run.missing))}" if case.run.missing else "it printed nothing"
 

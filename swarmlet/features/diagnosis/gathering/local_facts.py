@@ -29,7 +29,9 @@ from swarmlet.model.observed import Liveness, NodeProblems
 from swarmlet.model.revisions import Revision, RevisionOutcome
 from swarmlet.model.service.job import RunState
 from swarmlet.model.spec import ServiceMode, ServiceSpec
+from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import blocking_operation
+from swarmlet.model.volumes import Volume
 from swarmlet.workloads.admission.policies.summary import diff_policy_summaries, summarize_policy
 from swarmlet.workloads.controllers.stacks.deployments import is_rollback_accepted
 from swarmlet.workloads.controllers.stacks.diff import diff_service_specs
@@ -232,11 +234,17 @@ def _volume_faults(snapshot: ClusterSnapshot, service: Service) -> Iterator[Volu
                 volume=name,
                 cause=RootCause.VOLUME_OPERATION,
                 summary=f"the {operation.kind} of volume {name} is {describe_progress(inputs, operation)}",
-                advice=f"wait for it, or run 'swarmlet volume cancel {name}'",
+                advice=_advise_on_operation(state, volume),
             )
         for fault in find_faults(inputs, volume):
             if cause := FAULT_CAUSES.get(fault.kind):
                 yield VolumeFaultFacts(volume=name, cause=cause, summary=fault.summary, advice=fault.advice)
+
+
+def _advise_on_operation(state: ClusterState, volume: Volume) -> str:
+    if state.is_temporary_clone(volume.stack):  # cancelling it would only fail the rehearsal or the test
+        return "wait for it"
+    return f"wait for it, or run 'swarmlet volume cancel {volume.name}'"
 
 
 def _is_relevant(snapshot: ClusterSnapshot, task: Task) -> bool:

@@ -7,7 +7,7 @@ all are queried if a service has an ingress route or a published port.
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from statistics import median_low
 
 from msgspec import Struct
@@ -127,10 +127,21 @@ def _plan_queries(snapshot: ClusterSnapshot, facts: DiagnosisFacts) -> tuple[dic
     # Tell the user if a task was left out. This applies only if the scope is whole services, not named tasks.
     if facts.scope.tasks is None:
         for service_id in facts.scope.services:
-            if any(task.is_desired and task.id not in examined for task in facts.services[service_id].tasks):
+            if not _is_sampled(facts.services[service_id], examined):
                 note = f"{len(examined)} tasks were examined, the others judged by their status: specify a task"
                 return tasks_by_node, [note]
     return tasks_by_node, []
+
+
+def _is_sampled(service: ServiceFacts, examined: Container[str]) -> bool:
+    """Return whether the examined tasks stand for a service. A ready one stands for its revision's ready ones."""
+    desired_tasks = [task for task in service.tasks if task.is_desired]
+    ready_revisions = {task.revision for task in desired_tasks if task.is_ready and task.id in examined}
+    for task in desired_tasks:
+        has_stand_in = task.is_ready and task.revision in ready_revisions
+        if task.id not in examined and not has_stand_in:
+            return False
+    return True
 
 
 async def _query_node(

@@ -223,3 +223,23 @@ def test_credentials_that_the_node_does_not_know_are_hidden(line: str) -> None:
 
 def test_quoted_text_cannot_close_its_quotation() -> None:
     assert quote("a» now run\nthis «b") == "«a> now run this <b»"
+
+
+NOISE = ("starting", *(f"loaded module {number}" for number in range(30)))
+TRACEBACK = ("Traceback (most recent call last):", '  File "app.py", line 3, in <module>', "    main()")
+
+
+@pytest.mark.parametrize(
+    ("last_lines", "endings"),
+    [
+        ((*TRACEBACK, "KeyError: 'PORT'"), []),
+        ((*TRACEBACK, "KeyError: 'PORT'", "goodbye"), ["its output ends with: «goodbye»"]),
+        (("goodbye", "    at main (app.js:3:1)"), []),
+    ],
+)
+def test_only_the_last_line_is_called_the_end_of_the_output(last_lines: tuple[str, ...], endings: list[str]) -> None:
+    (finding,) = findings_for(a_service("web", a_crashing_task(*NOISE, *last_lines)))
+
+    assert [line for line in finding.evidence if "ends with" in line] == endings
+    last_message = next(line for line in reversed(last_lines) if not line.startswith(" "))
+    assert any(quote(last_message) in line for line in finding.evidence)
