@@ -15,9 +15,9 @@ from tests.cli.cli_builders import JsonServer, cli_pointed_at
 
 AT = 1_772_323_200.0
 SHOWN = [
-    CertificateView(host="a.example.org", source="acme", issuer="CA", valid_until=AT, renewal_at=AT),
+    CertificateView(host="a.example.org", source="acme", issuer="CA", valid_until=AT, renewal_at=AT, is_trusted=True),
     CertificateView(host="b.example.org", source="imported", issuer="Company", valid_until=AT),
-    CertificateView(host="localhost", source="internal-ca", problem="it is not a public domain name"),
+    CertificateView(host="localhost", source="internal-ca", problem="it is not a public domain name", is_trusted=False),
 ]
 
 
@@ -54,6 +54,12 @@ def test_certificates_are_a_table() -> None:
     ]  # fmt: skip
     assert "Company (imported)" in shown.stdout and "internal CA" in shown.stdout
     assert "2026-03-01" in shown.stdout and "it is not a public domain name" in shown.stdout
+
+
+def test_the_table_says_whether_browsers_trust_each_certificate() -> None:
+    header, *rows = CliRunner().invoke(app, ["network", "cert", "ls"]).stdout.splitlines()
+
+    assert [row[header.index("TRUSTED") :].split("  ")[0] for row in rows] == ["yes", "if its issuer is", "no"]
 
 
 def test_a_certificate_is_imported_from_files_renewed_and_removed(

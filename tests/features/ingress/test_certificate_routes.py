@@ -5,8 +5,15 @@ import ssl
 import time
 from base64 import b64encode
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from swarmlet.cluster.pki.host_certificates import generate_server_key, key_pem
 from swarmlet.cluster.pki.peer_tls import load_chain_from_memory
 from swarmlet.cluster.recovery.backup_file import read_backup
 from swarmlet.features.ingress.certificates.internal_ca import IngressCa, create_ingress_ca
@@ -145,3 +152,51 @@ async def test_t4_28_a_root_limited_to_domains_vouches_for_no_other_name(tmp_pat
     hosts = ("wiki.internal", "a.test", "login.example.com", "10.0.0.1")
     assert [is_trusted(limited, host) for host in hosts] == [True, True, False, False]
     assert all(is_trusted(AUTHORITY, host) for host in hosts)
+
+
+def a_self_signed_pem(host: str) -> str:
+    key = generate_server_key()
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, host)])
+    now = datetime.now(UTC)
+    builder = x509.CertificateBuilder(
+        name, name, key.public_key(), 1, now - timedelta(days=1), now + timedelta(days=90)
+    )
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(host)]), critical=False)
+    return (builder.sign(key, SHA256()).public_bytes(Encoding.PEM) + key_pem(key)).decode()
+
+
+@pytest.mark.parametrize(
+    ("pem", "is_trusted", "trust"),
+    [
+        ("", False, "browsers do not trust its certificate, which comes from the cluster's own CA"),
+        (a_self_signed_pem(SHOP), False, "browsers do not trust its certificate, which is self-signed"),
+        (PEM, None, "browsers trust its certificate only if they trust its issuer, swarmlet cluster company"),
+    ],
+    ids=["internal", "self-signed", "private CA"],
+)
+async def test_a_certificate_and_its_route_say_whether_browsers_trust_it(
+    tmp_path: Path, pem: str, is_trusted: bool | None, trust: str
+) -> None:
+    async with a_single_node_agent(tmp_path) as agent, an_api(agent) as api:
+        await agent.consensus.submit(Transaction((), (put(a_service(SHOP).key, a_service(SHOP)),)))
+        if pem:
+            assert (await api.put(f"/v1/certificates/{SHOP}", json={"certificate": pem, "key": pem})).status == 200
+
+        (certificate,) = (await (await api.get("/v1/certificates")).json())["items"]
+        (route,) = (await (await api.get("/v1/ingress")).json())["routes"]
+
+        assert certificate["is_trusted"] is route["is_trusted"] is is_trusted
+        assert certificate["trust"] == trust and route["trust"].startswith(trust)
+        assert certificate["is_public"]
+
+
+async def test_a_private_name_is_not_told_to_use_lets_encrypt(tmp_path: Path) -> None:
+    service = a_service("shop.internal")
+    async with a_single_node_agent(tmp_path) as agent, an_api(agent) as api:
+        await agent.consensus.submit(Transaction((), (put(service.key, service),)))
+
+        (certificate,) = (await (await api.get("/v1/certificates")).json())["items"]
+        (route,) = (await (await api.get("/v1/ingress")).json())["routes"]
+
+        assert not certificate["is_public"] and not route["is_public"]
+        assert "Encrypt" not in json.dumps([certificate, route])

@@ -21,11 +21,11 @@ SHOWN = IngressView(
     routes=[
         IngressRouteView(
             host="a.example.org", path="/", exact=False, service="shop.web", port=80, ready=2, desired=3, http="auto",
-            certificate="CA",
+            certificate="CA", trust="browsers trust it", is_trusted=True,
         ),
         IngressRouteView(
             host="b.example.org", path="/x", exact=True, service="shop.web", port=80, ready=2, desired=3, http="auto",
-            redirect="https://a.example.org",
+            redirect="https://a.example.org", trust="browsers do not", is_trusted=False,
         ),
     ],
     nodes=[
@@ -52,9 +52,9 @@ def test_lists_routes_and_the_serving_nodes_for_dns() -> None:
     shown = CliRunner().invoke(app, ["network", "ingress", "ls"])
 
     assert shown.stdout.splitlines() == [
-        "HOST           PATH        SERVICE                  TASKS  HTTP  CERTIFICATE",
-        "a.example.org  /           shop.web:80              2/3    auto  CA",
-        "b.example.org  /x (exact)  → https://a.example.org         auto  internal CA",
+        "HOST           PATH        SERVICE                  TASKS  HTTP  CERTIFICATE  TRUSTED",
+        "a.example.org  /           shop.web:80              2/3    auto  CA           yes",
+        "b.example.org  /x (exact)  → https://a.example.org         auto  internal CA  no",
         "",
         "Ingress nodes: n1 (192.0.2.1)",
         "n2 (192.0.2.2) is not serving: port 80: another program listens there",

@@ -4,9 +4,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.features.ingress.routes.ingress import list_ingress_nodes
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness, NodeConnectivity, ObservedNode
 from tests.api.api_builders import a_single_node_agent, an_api
+from tests.workloads.controllers.controllers_builders import FakeCluster
 
 WEB = "services: {web: {image: web, x-swarmlet: {ingress: shop.example.org}}}"
 LABELLED = """
@@ -82,3 +85,28 @@ def test_public_addresses_leave_out_private_ones_and_nodes_without_an_inbound_po
 
     assert list_with(is_outbound_only=False) == ["8.8.4.4", "2606:4700::1"]
     assert list_with(is_outbound_only=True) == []
+
+
+def test_a_dead_node_stays_among_the_ingress_nodes_and_is_shown_as_down() -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    cluster.settle()
+    cluster.set_liveness("n2", Liveness.DEAD)
+    del cluster.nodes[NodeId("n3")]  # as after a restart of this agent, which has never heard from it
+
+    nodes = list_ingress_nodes(ClusterSnapshot(cluster.state, cluster.observed, {}, None, cluster.now), ())
+
+    assert [(node.node, node.is_up, node.problems) for node in nodes] == [
+        ("n1", True, []),
+        ("n2", False, ["it is down"]),
+        ("n3", False, ["it is down"]),
+    ]
+
+
+def test_a_dead_node_that_served_no_ingress_is_not_listed() -> None:
+    cluster = FakeCluster.of("n1", "n2")
+    cluster.settle()
+    del cluster.nodes[NodeId("n2")]
+
+    nodes = list_ingress_nodes(ClusterSnapshot(cluster.state, cluster.observed, {}, None, cluster.now), ("n1",))
+
+    assert [node.node for node in nodes] == ["n1"]

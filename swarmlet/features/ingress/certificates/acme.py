@@ -42,6 +42,7 @@ AUTHORIZATIONS_MAX = 100
 HEADERS = {"User-Agent": f"swarmlet/{swarmlet.__version__}", "Content-Type": "application/jose+json"}
 ERROR_TYPE_PREFIX = "urn:ietf:params:acme:error:"
 NO_ACCOUNT = "accountDoesNotExist"
+INVALID_CONTACT = "invalidContact"
 BAD_NONCE = "badNonce"
 RATE_LIMITED = "rateLimited"
 T = TypeVar("T")
@@ -196,6 +197,10 @@ class AcmeClient:
         reply = await self._post_signed((await self._fetch_directory()).new_account, payload)
         self.account = reply.headers.get("Location", "")
         return self.account
+
+    async def update_contact(self, email: str) -> None:
+        """Replace the address of the registered account (RFC 8555, 7.3.2)."""
+        await self._post_signed(self.account, {"contact": [f"mailto:{email}"]})
 
     async def create_order(self, names: Sequence[str], replaces: str) -> AcmeOrderStatus:
         """Create a certificate order. `replaces` is the id of the certificate being renewed (RFC 9773, 5), or empty."""

@@ -28,6 +28,7 @@ from swarmlet.cluster.pki.host_certificates import (
 )
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
 from swarmlet.features.ingress.certificates.acme import (
+    INVALID_CONTACT,
     NO_ACCOUNT,
     CaRejectedRequest,
     CaUnreachable,
@@ -77,6 +78,7 @@ FAILURES_BEFORE_REPORT = 4
 RENEWAL_POLL_BOUNDS_S = (3600.0, 86_400.0)
 """The bounds on the polling interval for renewal information, whatever the CA requests."""
 RENEWAL_POLLS_PER_PASS_MAX = 5
+CONTACT_RETRY_S = 3600.0
 
 log = structlog.get_logger()
 
@@ -86,6 +88,9 @@ class AcmeCa(Protocol):
 
     async def register(self, email: str) -> str:
         """Register the account and return its URL."""
+
+    async def update_contact(self, email: str) -> None:
+        """Replace the address of the registered account."""
 
     async def create_order(self, names: Sequence[str], replaces: str) -> AcmeOrderStatus:
         """Create a certificate order for the domain names."""
@@ -135,6 +140,8 @@ class AcmeOrderManager:
         self._clock = clock
         self._rng = rng
         self._ca_client: AcmeCa | None = None
+        self._contact_due_at = 0.0
+        """When to tell the CA `email`. The address is not stored, so each new manager sends it once."""
         self._submitted_challenge_urls: set[str] = set()
         """URLs of the challenges that the CA was asked to validate."""
         self._order_poll_at: dict[str, float] = {}
@@ -237,10 +244,13 @@ class AcmeOrderManager:
 
         due_orders = [stored for stored in orders if self._order_poll_at[stored.key] <= now]
         due_certificates = self._renewals_due(state, names, now)
-        if due_orders or due_certificates:
+        is_contact_due = bool(account.value.url) and self._contact_due_at <= now
+        if due_orders or due_certificates or is_contact_due:
             ca_client = await self._ensure_client(state, account)
             if ca_client is None:
                 return 0.0  # the stored account has just changed, so start a new pass at once
+            if is_contact_due:
+                await self._send_contact(ca_client)
             steps = [self._advance_order(ca_client, state, account, stored) for stored in due_orders]
             polls = [self._update_renewal_time(ca_client, stored) for stored in due_certificates]
             # Let all requests finish before the first error is raised.
@@ -273,10 +283,24 @@ class AcmeOrderManager:
             try:
                 url = await self._ca_client.register(self._email)
             except CaRejectedRequest as error:
-                raise CaUnreachable(f"account registration failed: {error}", error.not_before_s) from error
+                cause = f"account registration failed: {error}"
+                if error.kind == INVALID_CONTACT:
+                    cause = f"it refuses the address in ingress.acme.email ({error}): set another"
+                raise CaUnreachable(cause, error.not_before_s) from error
+            self._contact_due_at = inf
             await self._records.commit(account.build_update("ACME account registered", url=url))
             return None
         return self._ca_client
+
+    async def _send_contact(self, ca_client: AcmeCa) -> None:
+        """Tell the CA the present address of an existing account. Certificates do not depend on that."""
+        self._contact_due_at = inf
+        try:
+            await ca_client.update_contact(self._email)
+        except CaUnreachable:
+            self._contact_due_at = self._clock() + CONTACT_RETRY_S
+        except CaRejectedRequest as error:
+            log.warning("acme_contact_refused", directory=self._acme.directory, problem=str(error))
 
     async def _advance_order(
         self,

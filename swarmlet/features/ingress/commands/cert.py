@@ -21,6 +21,7 @@ from swarmlet.features.ingress.endpoints import (
 )
 from swarmlet.features.ingress.schema.certificates import CertificateImport, CertificateView
 
+TRUST_WORDS = {True: "yes", False: "no", None: "if its issuer is"}
 app = typer.Typer(name="cert", no_args_is_help=True, help="Manage HTTPS certificates.")
 HostArgument = Annotated[
     str, typer.Argument(metavar="HOST", help="A host name, such as shop.example.org or *.example.org.")
@@ -30,13 +31,14 @@ HostArgument = Annotated[
 @app.command("ls")
 @listing_command
 def list_certificates() -> None:
-    """List certificates with their issuer, expiry and next renewal."""
+    """List certificates with their issuer, whether browsers trust them, their expiry and next renewal."""
     certificates = connect().call(LIST_CERTIFICATES)
     show_table(
         certificates,
-        "host from valid_until renewal=renewal_at problem | source",
+        "host from trusted=is_trusted valid_until renewal=renewal_at problem | source",
         empty="no certificates: add 'x-swarmlet: {ingress: shop.example.org}' to a service",
         from_=_format_issuer,
+        trusted=lambda certificate: TRUST_WORDS[certificate.is_trusted],
         valid_until=lambda certificate: format_time(certificate.valid_until),
         renewal=lambda certificate: format_time(certificate.renewal_at),
     )

@@ -7,6 +7,7 @@ import typer
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.output import is_machine_readable
+from swarmlet.features.ingress.commands.cert import TRUST_WORDS
 from swarmlet.features.ingress.endpoints import GET_INGRESS
 from swarmlet.features.ingress.schema import ingress as schema
 
@@ -20,11 +21,12 @@ def list_ingress() -> None:
     ingress = connect().call(GET_INGRESS)
     show_table(
         ingress.routes,
-        "host path service tasks http certificate",
+        "host path service tasks http certificate trusted=is_trusted",
         whole=ingress,
         path=lambda route: f"{route.path} (exact)" if route.exact else route.path,
         service=_format_route_target,
         certificate=lambda route: route.certificate or "internal CA",
+        trusted=lambda route: TRUST_WORDS[route.is_trusted] if route.trust else "",
         tasks=lambda route: "" if route.redirect or route.denied else f"{route.ready}/{route.desired}",
     )
     if not is_machine_readable():
@@ -47,7 +49,7 @@ def _format_ingress_nodes(ingress: schema.IngressView) -> Iterator[str]:
     yield f"Ingress nodes: {', '.join(answering) or 'none'}"
     for node in ingress.nodes:
         if node.problems:
-            yield f"{node.node} ({node.address}) is not serving: {'; '.join(node.problems)}"
+            yield f"{node.node} ({node.address or 'address unknown'}) is not serving: {'; '.join(node.problems)}"
     if ingress.round_robin:
         yield f"DNS round robin: {' '.join(ingress.round_robin)}"
 

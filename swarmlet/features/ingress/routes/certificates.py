@@ -11,6 +11,7 @@ from swarmlet.features.ingress.certificates.core import commands
 from swarmlet.features.ingress.certificates.core.planning import AcmeOptions
 from swarmlet.features.ingress.certificates.imports import CertificateImporter, ValidatedCertificate
 from swarmlet.features.ingress.certificates.internal_ca import IngressCa
+from swarmlet.features.ingress.certificates.trust import judge_trust
 from swarmlet.features.ingress.endpoints import DomainsQuery
 from swarmlet.features.ingress.schema.certificates import CertificateImport, CertificateView, IngressCaView
 from swarmlet.model.certificates import ACCOUNTS, ORDERS, Certificate, CertificateOrder, CertificateSource
@@ -18,6 +19,7 @@ from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.settings import ENABLE_ACME
 from swarmlet.model.state import ClusterState
 from swarmlet.network.certificate_hosts import (
+    explain_not_certifiable,
     find_internal_ca,
     list_ingress_hosts,
     select_certificates,
@@ -51,6 +53,7 @@ def _view(snapshot: ClusterSnapshot, acme: AcmeSettings, host: str, certificate:
 
     needs_new_certificate = certificate is None or order is not None
     problem = explain_no_certificate(state, acme, host) if needs_new_certificate else ""
+    trust = judge_trust(certificate, snapshot.now)
     return CertificateView(
         host=host,
         source=certificate.source if certificate is not None else CertificateSource.INTERNAL_CA,
@@ -58,7 +61,15 @@ def _view(snapshot: ClusterSnapshot, acme: AcmeSettings, host: str, certificate:
         valid_until=certificate.expires_at if certificate is not None else None,
         renewal_at=renewal_at or None,
         problem=problem,
+        is_trusted=trust.is_trusted,
+        trust=trust.text,
+        is_public=is_public_name(host),
     )
+
+
+def is_public_name(host: str) -> bool:
+    """Return whether nothing would stop a public CA from certifying a host, given DNS challenges."""
+    return not explain_not_certifiable(host, by_dns=True)
 
 
 def _find_order(state: ClusterState, host: str) -> CertificateOrder | None:

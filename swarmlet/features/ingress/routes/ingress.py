@@ -1,6 +1,6 @@
 """Routes that show the ingress's routing table and nodes."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
@@ -8,7 +8,8 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.service_views import port_closed_reason
 from swarmlet.dataplane.ingress.rules import ANY_HOST
 from swarmlet.features.ingress import endpoints
-from swarmlet.features.ingress.routes.certificates import explain_no_certificate
+from swarmlet.features.ingress.certificates.trust import Trust, judge_trust
+from swarmlet.features.ingress.routes.certificates import explain_no_certificate, is_public_name
 from swarmlet.features.ingress.schema.ingress import (
     DnsNameView,
     FloatingIpView,
@@ -22,8 +23,8 @@ from swarmlet.model.dns_names import DNS_NAMES, find_domain
 from swarmlet.model.ids import is_private_address
 from swarmlet.model.objects import DesiredTaskState, Service
 from swarmlet.model.observed import FloatingIpStatus, Liveness, ObservedNode
-from swarmlet.network.certificate_hosts import explain_not_certifiable, list_ingress_hosts, select_certificates
-from swarmlet.node.config.settings import LETS_ENCRYPT, AcmeSettings, IngressSettings
+from swarmlet.network.certificate_hosts import list_ingress_hosts, select_certificates
+from swarmlet.node.config.settings import AcmeSettings, IngressSettings
 
 NOT_CONFIGURED = FloatingIpStatus(problem="the address is not in its ingress.vip")
 
@@ -64,14 +65,10 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
     # `http_ports` has the ingress's ports for both HTTP and HTTPS.
     https_port = snapshot.https_port
     http_port = next((port for port in snapshot.http_ports if port != https_port), 0)
-    node_views = [
-        IngressNodeView(node=node.name, address=node.address.host, problems=_port_problems(snapshot, node))
-        for node in nodes
-    ]
     return IngressView(
         revision=snapshot.state.revision,
         routes=sorted(route_views, key=lambda route: (route.host, route.path, not route.exact)),
-        nodes=node_views,
+        nodes=list_ingress_nodes(snapshot, settings.nodes),
         round_robin=tuple(node.address.host for node in serving),
         public_addresses=tuple(dict.fromkeys(public_addresses)),
         vips=vips,
@@ -97,7 +94,7 @@ def _route_views(
     is_preview = service.stack in snapshot.state.clones
     for route, policy in service.spec.served_routes:
         certificate = certificates.get(route.host)
-        trust = ""
+        trust = Trust(None, "")
         if not policy.is_passthrough:  # with TLS passthrough, browsers see the service's own certificate
             trust = _describe_trust(snapshot, route.host, certificate, settings.acme)
         yield IngressRouteView(
@@ -112,23 +109,44 @@ def _route_views(
             redirect=policy.redirect,
             denied=policy.is_denied,
             certificate=certificate.issuer if certificate is not None else "",
-            # A host is public if nothing would stop a public CA from certifying it, given DNS challenges.
-            is_public=not explain_not_certifiable(route.host, by_dns=True),
-            trust=trust,
+            is_public=is_public_name(route.host),
+            trust=trust.text,
+            is_trusted=trust.is_trusted,
             is_dns_managed=not is_preview and bool(find_domain(route.host, settings.dns_hosts)),
         )
 
 
-def _describe_trust(snapshot: ClusterSnapshot, host: str, certificate: Certificate | None, acme: AcmeSettings) -> str:
-    """Say whether browsers trust a host's certificate. Only Let's Encrypt's production CA is known to be trusted."""
+def _describe_trust(snapshot: ClusterSnapshot, host: str, certificate: Certificate | None, acme: AcmeSettings) -> Trust:
+    """Say whether browsers trust a host's certificate. If it needs one, add whether one is on its way."""
+    trust = judge_trust(certificate, snapshot.now)
     if certificate is not None and certificate.expires_at > snapshot.now:
-        if certificate.directory == LETS_ENCRYPT:
-            return "browsers trust its certificate from Let's Encrypt"
-        return f"browsers trust its certificate only if they trust its issuer, {certificate.issuer}"
-    cause = "has expired" if certificate is not None else "comes from the cluster's own CA"
+        return trust
     pending = "another is being ordered, which needs correct DNS records: see 'swarmlet network cert ls'"
     obstacle = explain_no_certificate(snapshot.state, acme, host)
-    return f"browsers do not trust its certificate, which {cause}; {obstacle or pending}"
+    return Trust(trust.is_trusted, f"{trust.text}; {obstacle or pending}")
+
+
+def list_ingress_nodes(snapshot: ClusterSnapshot, allowed_names: Collection[str]) -> list[IngressNodeView]:
+    """List the nodes that should serve the ingress, by name. DNS records may still point to one that is down.
+
+    `allowed_names` is the setting `ingress.nodes`, which decides about a node that has not reported its own facts.
+    """
+    views = []
+    for node in _ingress_nodes(snapshot):
+        views.append(
+            IngressNodeView(node=node.name, address=node.address.host, problems=_port_problems(snapshot, node))
+        )
+
+    for id_, stored in snapshot.state.nodes.items():
+        if snapshot.observed.liveness(id_) is Liveness.ALIVE or not snapshot.is_member(id_):
+            continue
+        name = stored.value.name
+        last_seen = snapshot.observed.nodes.get(id_)
+        is_allowed = not allowed_names or name in allowed_names
+        if is_allowed and (last_seen is None or last_seen.serves_ingress):
+            address = last_seen.address.host if last_seen else ""
+            views.append(IngressNodeView(node=name, address=address, problems=["it is down"], is_up=False))
+    return sorted(views, key=lambda view: view.node)
 
 
 def _ingress_nodes(snapshot: ClusterSnapshot) -> list[ObservedNode]:

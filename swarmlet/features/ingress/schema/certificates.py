@@ -17,6 +17,12 @@ class CertificateView(ApiModel):
     """The Unix time of the next renewal attempt, or null if none is planned."""
     problem: str = ""
     """Why no better certificate could be obtained."""
+    is_trusted: bool | None = None
+    """Whether browsers trust it. Null if that depends on whether they trust its issuer."""
+    trust: str = ""
+    """The same as a sentence, with the reason."""
+    is_public: bool = False
+    """True if the host is a public domain name, which Let's Encrypt can certify."""
 
 
 class CertificateImport(RequestModel):

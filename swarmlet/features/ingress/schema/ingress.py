@@ -29,6 +29,8 @@ class IngressRouteView(ApiModel):
     """True if the host is a public domain name, which needs DNS records."""
     trust: str = ""
     """A sentence on whether browsers trust the host's certificate, and what to do if they do not."""
+    is_trusted: bool | None = None
+    """Whether they do. Null if that depends on its issuer, or if the service has its own (TLS passthrough)."""
     is_dns_managed: bool = False
     """True if `ingress.dns_hosts` lets the cluster create the host's records."""
 
@@ -44,13 +46,14 @@ class DnsNameView(ApiModel):
 
 
 class IngressNodeView(ApiModel):
-    """A node that serves ingress traffic."""
+    """A node that should serve ingress traffic."""
 
     node: str
     address: str
-    """The node's address within the cluster. Behind NAT, its public address differs."""
+    """The node's address within the cluster. Behind NAT, its public address differs. Empty if unknown."""
     problems: list[str]
-    """The ports that it does not serve, and why."""
+    """That it is down, or else the ports that it does not serve, and why."""
+    is_up: bool = True
 
 
 class FloatingIpView(ApiModel):
@@ -70,7 +73,7 @@ class IngressView(ApiModel):
     revision: int
     routes: list[IngressRouteView]
     nodes: list[IngressNodeView]
-    """The nodes to which DNS records may point."""
+    """The nodes to which DNS records may point, including those that are down."""
     round_robin: tuple[str, ...] = ()
     """Addresses for round-robin DNS: the nodes that serve ingress, accept connections and are not drained."""
     public_addresses: tuple[str, ...] = ()

@@ -95,6 +95,7 @@ class AcmeSimulation:
         self.vault = vault_of_only_voter(self.state)
         self.authority = SimulatedAuthority(self)
         self.dns = SimulatedDns()
+        self.email = "ops@example.org"
         self.observe: Callable[[], None] = lambda: None
         """Called after every advance of the clock."""
 
@@ -147,7 +148,7 @@ class Leader:
         self._world, self._crash_at, self._moment = world, crash_at, 0
         self.ordering = AcmeOrderManager(
             acme,
-            "ops@example.org",
+            world.email,
             self._connect,
             DnsChallengeRecords(world.dns),
             AddressWatcher(world.dns.resolve, lambda: {NODE_ADDRESS}),
@@ -233,6 +234,12 @@ class SimulatedAuthority:
         self.window: tuple[float, float] | None = None
         self.is_renewal_info_down = False
         self.forbidden_name = ""
+        self.contact = ""
+
+    def set_contact(self, email: str) -> None:
+        if email.endswith(".ogr"):
+            raise CaRejectedRequest("invalidContact", "contact email has invalid domain", {}, 0.0)
+        self.contact = email
 
     @property
     def open_orders(self) -> list[Pending]:
@@ -323,7 +330,11 @@ class Client:
         self._leader, self._authority, self._key, self._account = leader, authority, key, account
 
     async def register(self, email: str) -> str:
-        return await self._leader.effect(self._register())
+        return await self._leader.effect(self._register(email))
+
+    async def update_contact(self, email: str) -> None:
+        self._authority.reached()
+        self._authority.set_contact(email)
 
     async def create_order(self, names: Sequence[str], replaces: str) -> AcmeOrderStatus:
         return await self._leader.effect(self._order(names))
@@ -349,8 +360,9 @@ class Client:
     async def close(self) -> None:
         return
 
-    async def _register(self) -> str:
+    async def _register(self, email: str) -> str:
         self._authority.reached()
+        self._authority.set_contact(email)
         created = f"account{len(self._authority.accounts)}"
         self._account = self._authority.accounts.setdefault(key_pem(self._key), created)
         return self._account

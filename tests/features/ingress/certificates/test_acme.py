@@ -17,7 +17,13 @@ from lab.ports import a_free_port
 from swarmlet.cluster.pki.host_certificates import generate_server_key
 from swarmlet.dataplane.ingress.certificates import Certificates
 from swarmlet.dataplane.protocol.messages import ControlKind
-from swarmlet.features.ingress.certificates.acme import AcmeClient, CaRejectedRequest, CaUnreachable, RenewalInfo
+from swarmlet.features.ingress.certificates.acme import (
+    INVALID_CONTACT,
+    AcmeClient,
+    CaRejectedRequest,
+    CaUnreachable,
+    RenewalInfo,
+)
 from swarmlet.features.ingress.certificates.address_watch import AddressWatcher
 from swarmlet.features.ingress.certificates.core.planning import AcmeOptions
 from swarmlet.features.ingress.certificates.core.problems import list_certificate_problems
@@ -214,3 +220,16 @@ async def test_rate_limited_renewal_is_not_ordered_again() -> None:
             await client.create_order([SHOP], "old")
 
     assert replaced_ids == ["old"]
+
+
+async def test_a_real_ca_accepts_a_new_contact(authority: CertificateAuthority) -> None:
+    client = AcmeClient(OutboundRules(), authority.url, generate_server_key(), "", authority.ca_file)
+    try:
+        with pytest.raises(CaRejectedRequest) as refusal:
+            await client.register("ops@@example.org")
+        await client.register("opps@example.org")
+        await client.update_contact("ops@example.org")
+    finally:
+        await client.close()
+
+    assert refusal.value.kind == INVALID_CONTACT

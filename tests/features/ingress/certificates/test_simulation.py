@@ -222,3 +222,40 @@ def test_one_failing_name_does_not_block_the_others_in_a_shared_order() -> None:
     run(world, for_s=300.0)
 
     assert [host for host in hosts if not world.is_served(host)] == ["h7.example.org"]
+
+
+def test_a_refused_address_is_named_and_its_correction_brings_the_certificate() -> None:
+    world = AcmeSimulation()
+    world.route("shop.example.org")
+    world.email = "ops@example.ogr"
+    run(world, for_s=120.0)
+    assert "it refuses the address in ingress.acme.email (contact email has invalid domain)" in problems_text(world)
+
+    world.email = "ops@example.org"
+    run(world, for_s=120.0)
+
+    assert world.is_served("shop.example.org") and not problems_text(world)
+
+
+def test_a_corrected_address_replaces_the_contact_of_the_account() -> None:
+    world = AcmeSimulation()
+    world.route("shop.example.org")
+    world.email = "opps@example.org"
+    run(world, for_s=120.0)
+
+    world.email = "ops@example.org"
+    run(world, for_s=120.0)
+
+    assert world.authority.contact == "ops@example.org" and len(world.authority.accounts) == 1
+
+
+def test_a_refused_change_of_the_address_stops_no_certificate() -> None:
+    world = AcmeSimulation()
+    world.route("shop.example.org")
+    run(world, for_s=120.0)
+
+    world.email = "ops@example.ogr"
+    world.route("shop.example.org", "blog.example.org")
+    run(world, for_s=120.0)
+
+    assert world.is_served("blog.example.org")
