@@ -6,48 +6,37 @@ Git server, the cloud and S3, and does what the page asks in prose. The output t
 
 import json
 import re
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from pathlib import Path
 
 import pytest
 
 from lab import backup_servers, conda_tools, scanners
-from lab.cloud import CREDENTIAL, ServerCloud, connect_directly
-from lab.cluster import ROOT, SWARMLET, NotYet, eventually
+from lab.cloud import CREDENTIAL, ServerCloud
+from lab.cluster import ROOT, eventually
 from lab.distribution import CantBeHad
 from lab.forges import Gitea
 from lab.internet import CLOUD, PUBLIC, Internet, Link
-from lab.projects import install_podman
-from lab.registry import registry
 from lab.release import under_another_version
-from lab.servers import Server, ServerLab, server_lab
-from lab.upstream import MAPPING, stand_ins
+from lab.servers import ServerLab, server_lab
 from swarmlet.api.common_endpoints import LIST_NODES, LIST_TASKS, TasksQuery
 from swarmlet.client import ApiClient
-from swarmlet.errors import SwarmletError
 from swarmlet.features.git.endpoints import LIST_FOLLOWS
 from swarmlet.features.machines.endpoints import LIST_NODE_POOLS
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.volumes.endpoints import GET_VOLUME, LIST_VOLUMES
-from swarmlet.node.config.cluster_keys import select_host_overrides
+from tests.system.page_reader import BLOCK, WITHIN_S, PageReader
 from tests.system.test_cluster_upgrade import SETTINGS
-from tests.system.test_readme import has_lines
 
 PAGE = ROOT / "docs/tutorial.md"
-BLOCK = re.compile(r'(?ms)^```(?:sh|yaml title="(\S+)")\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?')
-"""Commands or a file, and some lines of the output."""
 SITES = [PUBLIC, PUBLIC, CLOUD, PUBLIC, PUBLIC, PUBLIC, CLOUD]
 """The first three servers, the pool's, and the three of the restore."""
 PULL_REQUESTS = "repos/ada/guestbook/pulls"
-WITHIN_S, VOLUME = 900.0, "guestbook_data"
+VOLUME = "guestbook_data"
 GUESTS = ["Ada", "Grace", "Edsger", "Barbara", "Donald", "Leslie"]
 WITH_DUPLICATE = "Ada\nGrace\nAda\nThanks for visiting\n"
 FLASK = scanners.Advisory("GHSA-m2qf-hxjv-5gpq", "CVE-2023-30861", "python", "flask", "99.0", "high")
-SAVE_SHELL = '{ echo "cd $PWD"; declare -f; declare -p NODES BUCKET REPOSITORY 2>/dev/null || true; } >$STATE'
 GIT_CONFIG = """
 [user]
 name = Ada
@@ -59,86 +48,35 @@ extraHeader = Authorization: token {token}
 pytestmark = [pytest.mark.full, pytest.mark.alone]
 
 
-class Reader:
+class Reader(PageReader):
     """A user with a shell, and the services that the page expects."""
 
     def __init__(self, lab: ServerLab, cleanup: ExitStack) -> None:
-        self.lab, self.home, gateway = lab, lab.workspace.path / "home", lab.network.gateway
-        self.servers: dict[str, Server] = {}
-        self.position = 0
-        """The number of the page's blocks that have been followed."""
-        self.home.mkdir()
-        (self.home / "shell-state").touch()
-        (self.home / "images").symlink_to(stand_ins())
-        address, self._registries = cleanup.enter_context(registry(self.home, gateway))
-        self._registries.write_text(MAPPING.format(address=address))
+        super().__init__(PAGE, lab, cleanup)
+        gateway = lab.network.gateway
         self.cloud = cleanup.enter_context(closing(ServerCloud(lab)))
         databases = cleanup.enter_context(scanners.serve_databases(gateway))
         databases.publish(scanners.write_database(self.home / "database.tar.gz", [FLASK]))
-        bucket = cleanup.enter_context(backup_servers.s3_server(self.home, gateway))
         self.gitea = gitea = Gitea(lab.workspace, gateway)
         gitea.request("POST", "user/repos", {"name": "guestbook", "private": True, "default_branch": "main"})
         (self.home / "git-token").write_text(gitea.tokens["ada"])
         (self.home / "gitconfig").write_text(GIT_CONFIG.format(token=gitea.tokens["ada"]))
         settings = scanners.SETTINGS | {"scanning.database_url": databases.url, "volumes.pool_size": "1GiB"}
-        overrides = [*SETTINGS.split()[1::2], *(f"{key}={value}" for key, value in settings.items())]
-        host_options = " ".join(f"--set {text}" for text in select_host_overrides(overrides))
-        self.replacements = {
-            "machine init": " ".join(["machine init", *(f"--set {text}" for text in overrides)]),
-            **{f"machine {verb}": f"machine {verb} {host_options}" for verb in ("add", "restore")},
-            "s3:s3.eu-central-1.amazonaws.com/my-bucket": bucket,
+        self.set_up_with([*SETTINGS.split()[1::2], *(f"{key}={value}" for key, value in settings.items())])
+        self.replacements |= {
             "https://git.example.org/you/guestbook.git": gitea.url("ada/guestbook"),
             "--token-stdin": f"--token-stdin --ca-file {gitea.ca_file}",
             "--before 5": "--before 5 --yes",
             "swarmlet approve": "swarmlet approve guestbook 8 --accept-risk loses-data:guestbook",
-            "~": str(self.home),
             "hetzner": "command",
             "{sizes: [cx23], locations: [fsn1]}": json.dumps(self.cloud.settings),
             "HCLOUD_TOKEN": CREDENTIAL,
         }
-        self.environment = lab.environment | {
-            "STATE": str(self.home / "shell-state"),
-            "PATH": f"{install_podman(lab.workspace.path / 'dev')}:{Path(SWARMLET).parent}:{lab.environment['PATH']}",
-            "SWARMLET_BUILD_ENGINE": "podman",
-            "CONTAINERS_REGISTRIES_CONF": str(self._registries),
+        self.environment |= {
             "GIT_CONFIG_GLOBAL": str(self.home / "gitconfig"),
             "GIT_SSL_CAINFO": str(gitea.ca_file),
-            "AWS_ACCESS_KEY_ID": backup_servers.ACCESS_KEY,
-            "AWS_SECRET_ACCESS_KEY": backup_servers.SECRET_KEY,
             CREDENTIAL: self.cloud.token,
-            **dict.fromkeys(("no_proxy", "NO_PROXY"), f"{gateway},.internal"),
         }
-
-    def boot(self, *, preinstalled: bool, **addresses: str) -> None:
-        """Boot a server for each node name, in place of an address on the page."""
-        for name, address in addresses.items():
-            server = self.servers[name] = self.lab.create(preinstalled=preinstalled)
-            self.replacements[address] = server.address
-            server.run("mkdir -p /etc/containers/registries.conf.d")
-            server.path("/etc/containers/registries.conf.d/lab.conf").write_text(self._registries.read_text())
-
-    def follow(self, expected: str, status: int = 0) -> str:
-        """Run or save the page's next block, which must mention `expected`, and return its output."""
-        file, text, shown = BLOCK.findall(PAGE.read_text())[self.position]
-        assert expected in file + text, "an earlier step failed, or the page has changed"
-        pattern = f"({'|'.join(map(re.escape, self.replacements))})(?![0-9])"
-        text = re.sub(pattern, lambda match: self.replacements[match[0]], text)
-        text = re.sub(r"swarmlet machine (pool )?rm", r"\g<0> --yes", text)  # the reader confirms
-        output = self.type(f"cat >{file} <<'END'\n{text}END" if file else text, status)
-        self.position += 1
-        assert has_lines(output, shown.splitlines()), shown
-        return output
-
-    def type(self, commands: str, status: int = 0) -> str:
-        """Run commands in the user's shell, and return their output."""
-        done = subprocess.run(
-            ["bash", "-ec", f". $STATE\n{commands}\n{SAVE_SHELL}"], cwd=ROOT, env=self.environment, text=True,
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=2 * WITHIN_S,
-            check=False,
-        )  # fmt: skip
-        sys.stdout.write(f"$ {commands}\n{done.stdout}")
-        assert done.returncode == status, done.stdout
-        return done.stdout
 
     def sign(self, guest: str) -> str:
         """Follow the block in which a guest signs, and check that all earlier guests are still listed."""
@@ -150,15 +88,6 @@ class Reader:
         page = render_page(last_guest)
         eventually("it is served", lambda: self.type("guestbook -f -m 30 || true") == page, WITHIN_S, 3)
 
-    def wait_until(self, what: str, condition: Callable[[ApiClient], object]) -> None:
-        def check() -> object:
-            try:
-                return condition(self.connect())
-            except SwarmletError as error:
-                raise NotYet(str(error)) from error
-
-        eventually(what, check, WITHIN_S, 2)
-
     def wait_until_deployed(self, branch: str) -> None:
         commit = self.type(f"git rev-parse {branch}").strip()
 
@@ -167,9 +96,6 @@ class Reader:
             return any(view.commit == commit and view.state in ended for view in client.call(LIST_FOLLOWS))
 
         self.wait_until(f"the deploy of {branch} has ended", has_ended)
-
-    def connect(self) -> ApiClient:
-        return connect_directly(next(iter(self.servers.values())))
 
 
 def render_page(last_guest: str) -> str:

@@ -140,7 +140,7 @@ class PromotionRequest(RequestModel):
     """A request to deploy the files and the very images of another stack, with this stack's variables and secrets."""
 
     source: str = Field(pattern=NAME_PATTERN)
-    """The other stack. The caller needs the permission `deploy` there too."""
+    """The other stack, where the caller needs `deploy` too. The stack's own name only applies its variables."""
     source_deployment: int | None = Field(default=None, ge=1)
     """One of its healthy deployments. Default: the last."""
     origin: Literal[Origin.USER, Origin.MCP] = Origin.USER

@@ -2,8 +2,6 @@
 
 import asyncio
 
-from aiohttp import web
-
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
@@ -31,8 +29,6 @@ async def promote_deployment(call: Call[PromotionRequest]) -> DeployReply:
     """Deploy the files and images of another stack's healthy deployment, with this stack's variables and secrets."""
     stack = StackName(call.path["stack"])
     source = StackName(call.body.source)
-    if source == stack:
-        raise web.HTTPBadRequest(text=f"{stack} cannot be promoted to itself: name the stack that gets the release")
     # The caller can read whatever it deploys, and the other stack's files may spell out credentials.
     check_permission(call.principal, Permission.DEPLOY, source)
     await call.catch_up()

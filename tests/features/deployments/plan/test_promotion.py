@@ -123,6 +123,16 @@ async def test_last_healthy_deployment_is_promoted_and_not_the_newest_build(shop
     assert read_files(shop, "shop.web")["settings"] == "2"
 
 
+async def test_promotion_from_the_stack_itself_applies_its_stored_variables(shop):
+    digests = list_digests(shop, "shop")
+    await shop.run("env set --stack shop SITE=other.example.org")
+
+    await shop.run("deploy shop --from shop --detach")
+
+    assert get_template(shop, "shop.web").environment["SITE"] == "other.example.org"
+    assert list_digests(shop, "shop") == digests
+
+
 async def test_stack_without_a_healthy_deployment_is_refused(shop):
     await deploy(shop, "staging", "2", status=DeploymentStatus.FAILED)
 
