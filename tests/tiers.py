@@ -79,7 +79,7 @@ AREAS = {
     "backup_matrix backup_protection disasters earlier_backups image_backups recovery saved_deployments "
     "sealed_backups "
     "stack_backups volume_backups volume_recovery",
-    "clones": "clones copy_limits production rehearsal tutorial",
+    "clones": "clones copy_limits production refresh rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_forms dashboard_proxy dashboard_races "
     "dashboard_restores dashboard_stacks dashboard_templates dashboard_updates",
     "databases": "awkward_databases backup_matrix backup_protection conversions rehearsed_upgrades sort_order",

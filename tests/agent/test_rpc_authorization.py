@@ -94,6 +94,8 @@ REVIEWED = {
     # Only from nodes that serve the ingress, which could as well fail the requests that they report.
     "deployments.report-outcomes": (Rpc, MEMBER),
     "deployments.examine": (Rpc, VOTER),
+    "deployments.list_logins": (Rpc, VOTER),
+    "deployments.replace_logins": (Rpc, VOTER),
     "deployments.watch": (Rpc, VOTER),
     "node.retry": (Rpc, VOTER),
     "node.session": (DuplexRpc, VOTER),

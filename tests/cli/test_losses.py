@@ -127,6 +127,12 @@ SCENARIOS = [
         "Everything written since",
         body={"id": f"point-{POINT_AT}"},
     ),
+    Scenario(
+        "restore timed --into staged --sanitize 'db true' --detach",
+        "POST stacks/staged/refresh",
+        "Everything in staged_data is replaced",
+        body={"source": "timed", "sanitizer": ["db", "true"]},
+    ),
     Scenario(f"backup rm bank {BACKUP}", f"DELETE stack-backups/bank/{BACKUP}", "No later backup", True),
     Scenario("backup repository rm foreign", "DELETE backup-repositories/foreign", "forgets repository foreign"),
     Scenario("backup repository take-over foreign", "POST backup-repositories/foreign/take-over", "expired backups"),
@@ -231,11 +237,13 @@ async def add_things_to_lose(cluster: PopulatedCluster) -> None:
 
 
 async def add_stack_with_history(cluster: PopulatedCluster) -> None:
-    """Add the stack `timed`, whose volume has one point in time."""
+    """Add the stack `timed`, whose volume has one point in time, and `staged` with the same files."""
     compose = "services: {db: {image: example.invalid/db, scale: 0, volumes: ['data:/data']}}\nvolumes: {data: }"
     await cluster.send("PUT stacks/timed", {"compose": compose})
     volume = Volume(name="timed_data", id="timed", stack="timed", node=NODE, created_at=0, is_provisioned=True)
     await cluster.store(volume.model_copy(update={"volume_class": VolumeClass.BTRFS}))
+    await cluster.send("PUT stacks/staged", {"compose": compose})
+    await cluster.store(volume.model_copy(update={"name": "staged_data", "id": "staged", "stack": "staged"}))
     membership = cluster.api.agent.membership
     observed = membership.observed().nodes[NODE]
     report = CopyReport(role=CopyRole.PRIMARY, epoch=1, has_data=True, points=(POINT_AT,))

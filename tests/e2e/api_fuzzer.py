@@ -83,7 +83,7 @@ services:
 """
 """`idle` is the one that gets scaled: it starts no process."""
 OWN, FOREIGN = "shop", "bank"
-DEPLOY_REQUESTS = ("PUT stacks/{stack}", "POST stacks/{stack}/deployments")
+DEPLOY_REQUESTS = ("PUT stacks/{stack}", "POST stacks/{stack}/deployments", "POST stacks/{stack}/promotions")
 """They can ask for a rehearsal, which needs more rights than a deploy."""
 TEMPLATE_REQUESTS = ("POST templates/search", "POST stacks/{stack}/template")
 KNOWN_GOOD: dict[str, dict[str, Any]] = {
@@ -201,6 +201,8 @@ def judged(case: Any, client: Caller, stack: str | None, status: int, text: str)
     elif label == "POST stacks/{stack}/restore" and isinstance(case.body, dict):
         is_beyond_deploy = case.body.get("name") or case.body.get("repository")
         role_to_succeed = "admin" if is_beyond_deploy else least
+    elif label == "POST stacks/{stack}/refresh":
+        role_to_succeed = "admin"  # as for a clone of its source
     elif label in TEMPLATE_REQUESTS and isinstance(case.body, dict) and case.body.get("source"):
         role_to_succeed = "admin"  # as for a Git repository
     else:

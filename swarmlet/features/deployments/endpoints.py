@@ -43,6 +43,7 @@ class DeploymentView(ApiModel):
     """What it is waiting for, if that is not its tasks."""
     awaits_resume: bool = False
     """Whether its rollout is paused, or at a canary step, until a person resumes it. `progress` says how."""
+    can_cancel: bool = False
     origin: Origin
     author: str = ""
     """Empty if the cluster has made it."""
@@ -208,7 +209,7 @@ class DiffQuery(Query):
     old: WholeNumber | None = None
     """Default: the one before `new`."""
     new: WholeNumber | None = None
-    """Default: the current one."""
+    """Default: the current one. One that waits is compared with the current one, which needs `inspect`."""
 
 
 class StackRollbackRequest(RequestModel):

@@ -4,6 +4,7 @@ from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.service_views import rollout_view
 from swarmlet.features.deployments.core.progress import describe_volume_work
 from swarmlet.features.deployments.endpoints import DeploymentView
+from swarmlet.features.deployments.plan.gate import find_cancel_obstacle
 from swarmlet.features.deployments.plan.risk_views import build_risk_views
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.deployments import Deployment, DeploymentStatus, find_undone
@@ -43,6 +44,7 @@ def build_deployment_view(snapshot: ClusterSnapshot, deployment: Deployment, rea
         is_current=is_current,
         is_rollback_target=not is_current and not is_undone and state.has_proven_health(deployment),
         progress=progress,
+        can_cancel=not find_cancel_obstacle(state, deployment),
         awaits_resume=bool(pause),
         warnings=load_warnings(deployment.warnings) if may_inspect else [],
         risks=build_risk_views(deployment),

@@ -206,3 +206,66 @@ async def test_complete_clone_is_rolled_back_although_a_deployment_has_left_a_ho
     await succeed(api, "POST /v1/stacks/drill/rollback", {"to": 1})
 
     assert not consensus.replica.state.services["drill.web"].value.hold
+
+
+async def test_held_deployment_shows_its_differences_and_can_be_cancelled(api):
+    compose = "services: {web: {image: 'web:3', volumes: ['other:/data']}}\nvolumes: {other: }"
+    held = await succeed(api, "PUT /v1/stacks/shop", {"compose": compose, "snapshot": False})
+
+    diff = await succeed(api, f"GET /v1/stacks/shop/diff?new={held['deployment']}", None)
+    views = await succeed(api, "GET /v1/stacks/shop/deployments", None)
+
+    assert (held["status"], diff["old"]) == ("held", 2)
+    assert {"key": "image", "before": "web:2", "after": "web:3"}.items() <= diff["services"][0]["fields"][0].items()
+    assert [view["number"] for view in views["items"] if view["can_cancel"]] == [held["deployment"]]
+
+
+async def create_staging(api, volume_name="data"):
+    compose = COMPOSE.replace("data:/", f"{volume_name}:/").replace("{data:", f"{{{volume_name}:") % 2
+    await succeed(api, "PUT /v1/stacks/staging", {"compose": compose})
+    volume = Volume(
+        name=f"staging_{volume_name}", id=VolumeId("2"), stack="staging", node=NODE, created_at=0, is_provisioned=True
+    )
+    stored = api.agent.consensus.replica.state.volumes.get(volume.name)
+    assert (await api.agent.consensus.submit(build_write(volume, stored))).succeeded
+
+
+REFRESH = "POST /v1/stacks/staging/refresh"
+SANITIZED = {"source": "shop", "sanitizer": ["web", "scrub"]}
+
+
+async def test_refresh_changes_nothing_of_its_stack_before_the_sanitizer_has_succeeded(api):
+    await create_staging(api)
+    state = api.agent.consensus.replica.state
+    before = (state.services["staging.web"], state.volumes["staging_data"])
+
+    reply = await succeed(api, REFRESH, SANITIZED)
+    repeat = await succeed(api, REFRESH, SANITIZED)
+
+    deployment = state.deployments["staging"][reply["number"]].value
+    clone = state.clones[deployment.refresh_clone].value
+    assert deployment.awaits_clone and (clone.parent, clone.is_unsanitized, clone.has_routes) == ("shop", True, False)
+    assert (state.services["staging.web"], state.volumes["staging_data"]) == before
+    assert "staging_data" in reply["lost"][0]["text"]
+    assert (repeat["is_repeat"], repeat["number"], len(state.clones)) == (True, reply["number"], 1)
+
+
+async def test_deployer_of_staging_can_neither_start_a_refresh_nor_read_its_clone(api):
+    await create_staging(api)
+    token = await api.issue("admin", "staging")
+    refused, _ = await api.ask(token, REFRESH, json=SANITIZED)
+    await succeed(api, REFRESH, SANITIZED)
+    (clone,) = api.agent.consensus.replica.state.clones
+
+    read, _ = await api.ask(token, f"GET /v1/stacks/{clone}")
+
+    assert (refused, read) == (403, 403)
+
+
+async def test_refresh_without_a_matching_volume_is_refused(api):
+    await create_staging(api, "other")
+
+    status, text = await api.ask(TOKEN, REFRESH, json=SANITIZED)
+
+    assert status == 409 and "staging_other keeps its data" in text
+    assert not api.agent.consensus.replica.state.clones

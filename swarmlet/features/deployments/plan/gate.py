@@ -182,18 +182,13 @@ def build_cancellation(state: ClusterState, stored: Versioned[Deployment], autho
     status = deployment.status
     reason = f"{author} has cancelled it"
 
-    # Until its activation, a deployment has not changed the stack's services, so there is nothing to roll back.
-    if status.is_waiting or status is DeploymentStatus.RESTORING:
-        return build_end(state, stored, DeploymentStatus.CANCELLED, now, reason)
     if status in (DeploymentStatus.CANCELLED, DeploymentStatus.ROLLING_BACK):
         return Transaction((), ())  # it is already cancelled or being undone
-    if status.is_outcome:
-        raise refuse(deployment, f"has ended ({status}): 'swarmlet rollback {deployment.stack}' goes back")
-    if deployment.is_rollback:
-        raise refuse(deployment, "is a rollback, which cannot be cancelled: deploy the stack instead")
-    if deployment.has_started and state.last_healthy_deployment(deployment) is None:
-        why = f"has no healthy deployment to return to: 'swarmlet stop {deployment.stack}' stops its services"
-        raise refuse(deployment, why)
+    if obstacle := find_cancel_obstacle(state, deployment):
+        raise refuse(deployment, obstacle)
+    # Until its activation, a deployment has not changed the stack's services, so there is nothing to roll back.
+    if not deployment.is_activated:
+        return build_end(state, stored, DeploymentStatus.CANCELLED, now, reason)
 
     # The leader rolls back a deployment that has this status. Until it has started, the snapshots are unfinished,
     # and must not be offered for a restore.
@@ -202,6 +197,20 @@ def build_cancellation(state: ClusterState, stored: Versioned[Deployment], autho
         DeploymentStatus.ROLLING_BACK, now, reason=reason, snapshots=snapshots, operations=()
     )
     return build_write(cancelled, stored, f"deployment {deployment.number} of {deployment.stack}: cancelled")
+
+
+def find_cancel_obstacle(state: ClusterState, deployment: Deployment) -> str:
+    """Return why a deployment cannot be cancelled, as a clause that follows its name, or "" if it can."""
+    status = deployment.status
+    if status.is_waiting or status is DeploymentStatus.RESTORING:
+        return ""
+    if status.is_outcome or status is DeploymentStatus.ROLLING_BACK:
+        return f"has ended ({status}): 'swarmlet rollback {deployment.stack}' goes back"
+    if deployment.is_rollback:
+        return "is a rollback, which cannot be cancelled: deploy the stack instead"
+    if deployment.has_started and state.last_healthy_deployment(deployment) is None:
+        return f"has no healthy deployment to return to: 'swarmlet stop {deployment.stack}' stops its services"
+    return ""
 
 
 def refuse(deployment: Deployment, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> AdmissionError:

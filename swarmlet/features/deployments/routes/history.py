@@ -1,7 +1,9 @@
 """Routes that show a stack's deployments."""
 
+import asyncio
+
 from swarmlet.api.agent_context import ClusterSnapshot
-from swarmlet.api.authorization import check_permission
+from swarmlet.api.authorization import check_permission, withhold_unsanitized_clones
 from swarmlet.api.call import Call
 from swarmlet.api.problems import NotFound
 from swarmlet.api.routes import Routes
@@ -19,21 +21,27 @@ from swarmlet.features.deployments.endpoints import (
     UnsettledDeploymentView,
 )
 from swarmlet.features.deployments.logs import DeploymentLogs
+from swarmlet.features.deployments.plan.inputs import load_inputs
+from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.routes.requests import parse_number
 from swarmlet.features.deployments.views import build_deployment_view
 from swarmlet.model.access import Permission
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.images import NO_BUILD_DIGEST
 from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.refusals import require_stack
+from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.stacks.deployments import (
     describe_trouble,
     find_troubled_deployment,
+    index_specs_by_name,
     require_deployment,
 )
 from swarmlet.workloads.controllers.stacks.diff import ChangeAction, diff_service_specs
-from swarmlet.workloads.controllers.stacks.lifecycle import require_activated
+from swarmlet.workloads.controllers.stacks.lifecycle import create_deployment, require_activated
 from swarmlet.workloads.encryption.sources import decrypt_source, identify_source, load_written_values
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
@@ -111,15 +119,39 @@ def get_source(snapshot: ClusterSnapshot, call: Call[None, SourceQuery]) -> Sour
     )
 
 
-@routes.view(endpoints.DIFF_DEPLOYMENTS, in_thread=True)
-def diff_deployments(snapshot: ClusterSnapshot, call: Call[None, DiffQuery]) -> StackDiffView:
+@routes.handle(endpoints.DIFF_DEPLOYMENTS, by_voter=True)
+async def diff_deployments(call: Call[None, DiffQuery]) -> StackDiffView:
     """Compare the services of two deployments. Most values need the permission `inspect`."""
-    state = snapshot.state
+    snapshot = await call.read_snapshot()
+    state = snapshot.state.copy()
     stack = StackName(call.path["stack"])
-    new = require_activated(state, stack, call.query.new, snapshot.now)
-    earlier = [other for other in state.list_activated_deployments(stack) if other.position < new.position]
-    predecessor = earlier[-1] if earlier else new
-    old = require_activated(state, stack, call.query.old or predecessor.number, snapshot.now)
+    requested = require_deployment(state, stack, call.query.new).value if call.query.new else None
+    if requested is not None and requested.status.is_waiting and requested.is_planned:
+        check_permission(call.principal, Permission.INSPECT, stack)
+        old = require_activated(state, stack, call.query.old, snapshot.now)
+        state, new = await _plan_waiting(call, state, requested)
+    else:
+        new = require_activated(state, stack, call.query.new, snapshot.now)
+        earlier = [other for other in state.list_activated_deployments(stack) if other.position < new.position]
+        predecessor = earlier[-1] if earlier else new
+        old = require_activated(state, stack, call.query.old or predecessor.number, snapshot.now)
+    return await asyncio.to_thread(_compare, call, state, old, new)
+
+
+async def _plan_waiting(
+    call: Call[None, DiffQuery], state: ClusterState, waiting: Deployment
+) -> tuple[ClusterState, Deployment]:
+    """Return the cluster as a waiting deployment would leave it, and that deployment with its services."""
+    inputs = await asyncio.to_thread(load_inputs, state, call.agent.vault, waiting, call.now())
+    principal = withhold_unsanitized_clones(call.agent, inputs.principal)
+    planner = await Planner.load(call.agent, waiting.stack, inputs._replace(principal=principal))
+    plan, _ = await planner.preview(create_deployment(state, waiting.stack, waiting.author, call.now()))
+    after = plan.request.after
+    return after, waiting.model_copy(update={"services": index_specs_by_name(list_services(after, waiting.stack))})
+
+
+def _compare(call: Call[None, DiffQuery], state: ClusterState, old: Deployment, new: Deployment) -> StackDiffView:
+    stack = new.stack
 
     def decrypt(spec: ServiceSpec) -> ServiceSpec:
         return decrypt_spec(state, call.agent.vault, service_id(stack, spec.name), spec)
