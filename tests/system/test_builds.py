@@ -130,6 +130,13 @@ class Project:
         assert done.returncode == status, done.stderr + done.stdout
         return done.stderr + done.stdout
 
+    def deploy_with_log(self, *options: str) -> str:
+        """Return the output of a deploy, and the log of its deployment, which has that of the builds."""
+        output = self.cli("deploy", *options)
+        number = max(view["number"] for view in self.agent.get(f"/v1/stacks/{self.stack}/deployments")["items"])
+        lines = self.agent.get(f"/v1/stacks/{self.stack}/deployments/{number}/log")["lines"]
+        return output + "".join(f"{line['text']}\n" for line in lines)
+
     def build(self, status: int = 0) -> str:
         return self.cli("image", "build", *self.options, status=status)
 
@@ -181,7 +188,7 @@ def test_deploy_rolls_out_only_changed_sources(hosts_lab: Cluster, project: Proj
     project.cli("deploy", "--remote")
     first = running()
 
-    again = project.cli("deploy", "--remote")
+    again = project.deploy_with_log("--remote")
     assert "the sources are unchanged" in again and "nothing changed" in again
     project.put("README", "not in the image")
     assert "nothing changed" in project.cli("deploy", "--remote") and running() == first
@@ -205,13 +212,13 @@ def test_services_with_the_same_build_share_it(project: Project) -> None:
     for name in ("page", *secrets):
         project.put(name, f"the text of {name}")
 
-    output = project.cli("deploy", *project.options)
+    output = project.deploy_with_log(*project.options)
 
     assert set(re.findall(r"^(\w+): building for", output, re.MULTILINE)) == {"web", "other"}
     assert "worker | " not in output and "worker: same build as web" in output
     worker = f"swarmlet.internal/{project.stack}/worker"
     assert project.tags()["latest"] in project.cli("image", "inspect", f"{worker}:latest")
-    assert project.cli("deploy", *project.options).count("the sources are unchanged") == 3
+    assert project.deploy_with_log(*project.options).count("the sources are unchanged") == 3
 
 
 @pytest.mark.parametrize("project", ["podman"], indirect=True)
@@ -221,7 +228,7 @@ def test_deploy_shows_the_build_and_the_push_on_a_terminal(project: Project) -> 
     command: list[str | Path] = ["env", "--chdir", project.folder, "TERM=xterm", "NO_COLOR=1", SWARMLET, "deploy"]
 
     with at_a_terminal(command, project.environment) as terminal:
-        for shown in ("web +building .*with podman", r"web \| STEP 2", "✔ web +built and pushed", "✔ web +1/1 healthy"):
+        for shown in ("web +building .*with podman", r"web +building \| ", "✔ web +built and pushed", "✔ web +1/1 healthy"):
             terminal.expect(shown, 120)
 
 
@@ -653,11 +660,11 @@ def test_cluster_with_two_architectures(tmp_path: Path) -> None:
         (tmp_path / "podman").write_text(wrapper.replace("exec", refusal, 1))
         assert "web cannot run on the nodes with linux/arm64" in project.cli("deploy", "--detach")
         digest = project.tags()["latest"]
-        again = project.cli("deploy", "--detach")
+        again = project.deploy_with_log("--detach")
         assert "linux/amd64 with" not in again and "web cannot run on" in again and project.tags()["latest"] == digest
 
         (tmp_path / "podman").write_text(wrapper)
-        assert "linux/amd64 with" not in project.cli("deploy", "--detach")
+        assert "linux/amd64 with" not in project.deploy_with_log("--detach")
         assert project.platforms() == ["linux/amd64", "linux/arm64"]
         assert project.manifest()["manifests"][0]["digest"] == digest
-        assert "the sources are unchanged" in project.cli("deploy", "--detach")
+        assert "the sources are unchanged" in project.deploy_with_log("--detach")
