@@ -44,13 +44,15 @@ def browser() -> Iterator[Browser]:
 
 
 @contextmanager
-def open_dashboard(lab: Cluster, browser: Browser, token: str, **options: Any) -> Iterator[Page]:
-    """Yield a logged-in tab, and check that its only console errors are refused requests."""
+def open_dashboard(
+    lab: Cluster, browser: Browser, token: str, refusals: str = "400|409", **options: Any
+) -> Iterator[Page]:
+    """Yield a logged-in tab, and check that its only console errors are requests refused with these statuses."""
     with open_page(browser, **options) as (page, errors):
         log_in(page, f"http://{lab.hosts[0].address}:8420/ui/", token)
         yield page
         print(page.url, page.locator("body").inner_text())  # noqa: T201 (pytest shows it after a failure)
-        assert [error for error in errors if not re.search("status of (400|409)", error)] == []
+        assert [error for error in errors if not re.search(f"status of ({refusals})", error)] == []
 
 
 @pytest.fixture
@@ -255,6 +257,40 @@ def check_fits(page: Page) -> None:
     expect(page.locator("[aria-busy]")).to_have_count(0)
     assert page.evaluate(FIND_CUT_OFF) == [], page.url
     assert page.evaluate("() => document.documentElement.scrollWidth") == PHONE["width"], page.url
+
+
+def check_both_widths(page: Page) -> None:
+    """Check the page as it is, and that a phone would cut nothing off."""
+    check_page(page)
+    size = page.viewport_size
+    assert size is not None
+    page.set_viewport_size(PHONE)
+    check_fits(page)
+    page.set_viewport_size(size)
+
+
+def test_receiver_is_told_of_resolved_alerts(page: Page, lab: Cluster) -> None:
+    visit(page, "alerts")
+    act(page, "Add a receiver", Name="phone", URL="ntfys://127.0.0.1:1/topic")
+
+    expect(row(card(page, "Receivers"), "phone")).to_contain_text("when they fire and resolve")
+    assert [receiver["send_resolved"] for receiver in lab.agents[0].get("/v1/receivers")["items"]] == [True]
+    check_both_widths(page)
+
+
+def test_mistyped_contact_address_is_corrected(page: Page, lab: Cluster) -> None:
+    settings = ("ingress.acme.directory=https://127.0.0.1:1/directory", "ingress.acme.email=opps@example.org")
+    lab.agents[0].cli("cluster", "settings", "set", *settings)
+    visit(page, "ingress")
+    button(page, "Change the address").click()
+    address = page.get_by_role("dialog").get_by_label("Contact address")
+    expect(address).to_have_value("opps@example.org")
+    address.fill("ops@example.org")
+
+    button(page, "Save").click()
+
+    expect(card(page, "Certificates")).to_contain_text("for ops@example.org")
+    check_both_widths(page)
 
 
 def test_stopped_stack_offers_no_run_or_restart(page: Page) -> None:

@@ -18,6 +18,8 @@ import { useSubmit } from "./useSubmit";
 const TOAST_MS = 6000;
 const pending = signal<Action | null>(null);
 export const toast = signal("");
+/** How many changes this tab has made. Data that is not watched is out of date after one. */
+export const changeCount = signal(0);
 
 export function ActionButton({ action, primary }: { action: Action; primary?: boolean }) {
   if (!can(action.permission, action.stack)) return null;
@@ -111,16 +113,19 @@ function ActionDialog({ action }: { action: Action }) {
       showLosses(refusedLosses);
       throw new Error("Nothing was done, because this loses an only copy. Give it up to continue.");
     });
+    changeCount.value++;
+    toast.value = "";
     const shown = action.onDone?.(reply, ...values);
     if (shown) return setResult(shown);
-    toast.value = `${title}: accepted`;
+    toast.value ||= `${title}: accepted`;
     close();
   });
   useLayoutEffect(() => dialog.current?.showModal(), []);
   const forget = () => pending.value === action && (pending.value = null);
   const objection = action.validate?.(...values) || "";
   const areLossesAccepted = !!losses.data && (isForced || !losses.data.some((loss) => loss.is_only_copy));
-  const isReady = !objection && !!loaded.data && areLossesAccepted && (!action.preview || !!preview.data);
+  const hasEffects = !action.preview || (!!preview.data && !action.preview.isFutile?.(preview.data));
+  const isReady = !objection && !!loaded.data && areLossesAccepted && hasEffects;
 
   const form = (
     <>

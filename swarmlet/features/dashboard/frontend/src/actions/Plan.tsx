@@ -14,9 +14,12 @@ export const PLAN: Preview<PlanView> = {
   fetch: (call) => request(call.method, addForce(call.path.replace("/v1/", "/v1/dry-run/")), call.body ?? {}),
   show: (plan) => <Plan plan={plan} />,
   isSame: isSamePlan,
+  isFutile: (plan) => !plan.changes,
 };
 
-export function Plan({ plan }: { plan: PlanView }) {
+/** `acceptedIds` are the risks that the button below the plan accepts. Any other risk holds the deployment. */
+export function Plan({ plan, acceptedIds = [] }: { plan: PlanView; acceptedIds?: string[] }) {
+  const holdingRisks = plan.risks.filter(({ id }) => !acceptedIds.includes(id));
   const unchanged = plan.services.filter(
     (service) =>
       plan.stack && service.action === "unchanged" && !service.problem && service.tasks_before === service.tasks_after,
@@ -25,8 +28,10 @@ export function Plan({ plan }: { plan: PlanView }) {
   return (
     <div class="column">
       {!plan.changes && <p>Nothing would change.</p>}
-      <Risks risks={plan.risks} />
-      {plan.risks.length > 0 && <p>The deployment will be held, and change nothing, until these risks are approved.</p>}
+      <Risks risks={holdingRisks} />
+      {holdingRisks.length > 0 && (
+        <p>The deployment will be held, and change nothing, until these risks are approved.</p>
+      )}
       <Notice text={plan.warnings} />
       <Notice text={plan.sent_paths.flatMap(describeFiles)} />
       {plan.truncated ? (

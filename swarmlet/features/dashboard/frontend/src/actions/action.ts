@@ -33,7 +33,7 @@ export interface Action {
   verify?(...values: string[]): Promise<void>;
   /** Build the request from the values of the fields. */
   build(...values: string[]): Call;
-  /** Handle the response. The dialog stays open to show what this returns, if anything. */
+  /** Handle the response. The dialog stays open to show what this returns, if anything. It may set the toast. */
   onDone?(reply: any, ...values: string[]): Children | void;
 }
 
@@ -49,4 +49,6 @@ export interface Preview<T> {
   fetch(call: Call): Promise<T>;
   show(effects: T): Children;
   isSame(confirmed: T, current: T): boolean;
+  /** Return whether the call would change nothing. `show` says why, and the dialog cannot be confirmed. */
+  isFutile?(effects: T): boolean;
 }

@@ -1,18 +1,20 @@
 /** The actions on services, nodes, volumes and alerts. */
 import { request } from "../api/http";
 import type * as api from "../api/schema";
-import { quote, stackOf } from "../logic/format";
+import { formatCount, quote, stackOf } from "../logic/format";
 import type { Action } from "./action";
+import { toast } from "./ActionDialog";
 import { PLAN } from "./Plan";
 
 const STOPPED = "It is stopped. Start its stack first.";
 
 const onService = (id: string) => ({ target: id, permission: "deploy", stack: stackOf(id) }) as const;
 
-export const scale = ({ id, desired }: api.ServiceView): Action => ({
+export const scale = ({ id, desired, asleep, is_stopped }: api.ServiceView): Action => ({
   ...onService(id),
   label: "Scale",
   description: "Set the number of tasks. Zero stops the service.",
+  obstacle: is_stopped && STOPPED,
   fields: [{ label: "Replicas", kind: "number", initial: String(desired), min: 0 }],
   build: (replicas) => ({
     method: "PATCH",
@@ -20,6 +22,11 @@ export const scale = ({ id, desired }: api.ServiceView): Action => ({
     body: { replicas: Number(replicas) } satisfies api.ScaleRequest,
     command: `swarmlet scale ${id}=${replicas}`,
   }),
+  onDone(_reply, replicas) {
+    // Scaling wakes a sleeping service, even if its count stays the same.
+    const isUnchanged = Number(replicas) === desired && !asleep;
+    if (isUnchanged) toast.value = `${id} was already set to ${formatCount(desired, "task")}.`;
+  },
 });
 
 export const restart = ({ id, is_stopped }: api.ServiceView): Action => ({

@@ -2,7 +2,7 @@
 import { request } from "../api/http";
 import type * as api from "../api/schema";
 import { Command } from "../components/Command";
-import { quote } from "../logic/format";
+import { formatFlag, quote } from "../logic/format";
 import type { Action } from "./action";
 
 export const addNode: Action = {
@@ -57,6 +57,15 @@ export const enableAcme: Action = {
   }),
 };
 
+export const changeAcmeContact = (email: string): Action => ({
+  ...enableAcme,
+  label: "Change the address",
+  title: "Change the contact address",
+  confirmLabel: "Save",
+  description: "The CA gets this address as the contact of the cluster's account. The certificates stay.",
+  fields: [{ label: "Contact address", kind: "email", initial: email }],
+});
+
 const receiverPath = (name: string) => `/v1/receivers/${encodeURIComponent(name)}`;
 
 export const addReceiver: Action = {
@@ -78,12 +87,18 @@ export const addReceiver: Action = {
     { label: "URL", placeholder: "https://ntfy.sh/TOPIC" },
     { label: "Password or token", kind: "password", isOptional: true, isShown: (_name, kind) => kind !== "apprise" },
     { label: "Only critical alerts", kind: "checkbox", isShown: (_name, kind) => kind !== "heartbeat" },
+    {
+      label: "Also notify when an alert is resolved",
+      kind: "checkbox",
+      initial: "1",
+      isShown: (_name, kind) => kind !== "heartbeat",
+    },
   ],
   async verify(name) {
     const { items } = await request<{ items: api.ReceiverView[] }>("GET", "/v1/receivers");
     if (items.some((receiver) => receiver.name === name)) throw new Error(`${name} exists: choose another name.`);
   },
-  build: (name, kind, url, password, onlyCritical) => ({
+  build: (name, kind, url, password, onlyCritical, sendsResolved) => ({
     method: "PUT",
     path: receiverPath(name),
     body: {
@@ -93,10 +108,12 @@ export const addReceiver: Action = {
         ...(kind !== "apprise" && { password }),
       },
       only_critical: !!onlyCritical && kind !== "heartbeat",
+      send_resolved: !!sendsResolved && kind !== "heartbeat",
     },
     command:
       `swarmlet alert receiver set ${quote(name || "NAME")} ${kind} URL` +
-      (onlyCritical && kind !== "heartbeat" ? " --only-critical" : ""),
+      formatFlag("--only-critical", onlyCritical && kind !== "heartbeat") +
+      formatFlag("--send-resolved", sendsResolved && kind !== "heartbeat"),
   }),
 };
 

@@ -11,6 +11,7 @@ import type { Action } from "./action";
 import { toast } from "./ActionDialog";
 import { PLAN, Risks } from "./Plan";
 import { onStack, pathOf } from "./stacks";
+import { WaitingDeployments } from "./WaitingDeployments";
 
 export const MISSING_FILES = "Nothing was deployed, because the cluster lacks mounted files: run 'swarmlet deploy'.";
 const RISK_CHANGED = "A risk has changed, so nothing was approved. Close this dialog and review it again.";
@@ -47,19 +48,25 @@ export function approveDeployment({ stack, number, risks }: api.DeploymentView):
   };
 }
 
-export const cancelDeployment = ({ stack, number }: api.DeploymentView): Action => ({
-  ...onStack(stack),
+function describeCancellation({ status, is_only_rehearsal }: api.DeploymentView): string {
+  if (is_only_rehearsal) return "Stop this rehearsal, and remove its copy of the stack.";
+  if (status === "restoring") return "Stop this restore. If it has not replaced the data yet, the data stays as it is.";
+  const undoing = "the services are rolled back. Their data returns to the snapshot only if that loses nothing.";
+  if (status === "held") return "Drop this deployment. It has changed nothing, and can then no longer be approved.";
+  return `Stop this deployment. If it has begun to roll out, ${undoing}`;
+}
+
+export const cancelDeployment = (deployment: api.DeploymentView): Action => ({
+  ...onStack(deployment.stack),
   label: "Cancel deployment",
-  dismissLabel: "Let it continue",
-  target: `${number} of ${stack}`,
-  description:
-    "Stop this deployment. If it has begun to roll out, the services are rolled back. " +
-    "Their data returns to the snapshot only if that loses nothing.",
+  dismissLabel: deployment.status === "held" ? "Keep it held" : "Let it continue",
+  target: `${deployment.number} of ${deployment.stack}`,
+  description: describeCancellation(deployment),
   isDestructive: true,
   build: () => ({
     method: "POST",
-    path: pathOf(stack, `/deployments/${number}/cancel`),
-    command: `swarmlet cancel ${stack} ${number}`,
+    path: pathOf(deployment.stack, `/deployments/${deployment.number}/cancel`),
+    command: `swarmlet cancel ${deployment.stack} ${deployment.number}`,
   }),
 });
 
@@ -106,6 +113,7 @@ export const redeployBranch = (stack: string): Action => ({
   label: "Redeploy",
   target: stack,
   description: "Deploy the branch's newest commit again. If deploys from Git are paused, this also resumes them.",
+  details: <WaitingDeployments stack={stack} />,
   build: () => ({ method: "POST", path: pathOf(stack, "/git/resume"), command: `swarmlet git resume ${stack}` }),
   onDone: () => void (location.hash = pageUrl("stacks", stack)),
 });

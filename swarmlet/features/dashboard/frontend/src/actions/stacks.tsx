@@ -2,10 +2,13 @@
 import { request } from "../api/http";
 import type * as api from "../api/schema";
 import type { Field } from "../components/Input";
+import { Notice } from "../components/layout";
 import { formatFlag, formatOption, quote } from "../logic/format";
 import { encodeBase64 } from "../logic/text";
 import { pageUrl } from "../logic/urls";
+import { describeWhitespace, dropFinalBreaks } from "../logic/values";
 import { can } from "../state/cluster";
+import { drafts, isEdited, setDraft } from "../state/drafts";
 import type { Action } from "./action";
 import { PLAN } from "./Plan";
 
@@ -15,6 +18,7 @@ export const STACK_NAME: Field = {
   hint: "Lower-case letters, digits, - and _.",
 };
 const VARIABLE_NAME: Field = { label: "Name", pattern: "[A-Za-z_]\\w*", placeholder: "DATABASE_PASSWORD" };
+const VALUE: Field = { label: "Value", kind: "textarea", describe: describeWhitespace };
 
 export const onStack = (stack: string) => ({ target: stack, permission: "deploy", stack }) as const;
 export const pathOf = (stack: string, rest = "") => `/v1/stacks/${encodeURIComponent(stack)}${rest}`;
@@ -45,11 +49,15 @@ export const removeStack = ({ name, parent }: api.StackView): Action => ({
   ...onStack(name),
   label: "Remove",
   description: parent ? "Remove this preview with its volumes." : "Remove all services. Volumes and backups are kept.",
+  details: isEdited(drafts.value[name]) && <Notice text="Your edit of its Compose source is discarded too." />,
   isDestructive: true,
   fields: [{ label: `Type ${name} to confirm`, pattern: name }],
   preview: PLAN,
   build: () => ({ method: "DELETE", path: pathOf(name), command: `swarmlet rm ${name}` }),
-  onDone: () => void (location.hash = pageUrl("stacks")),
+  onDone() {
+    setDraft(name);
+    location.hash = pageUrl("stacks");
+  },
 });
 
 export const createPreview = (stack: string, clone?: api.CloneView): Action => ({
@@ -108,12 +116,12 @@ export const addVariable = (stack: string): Action => ({
   fields: [
     VARIABLE_NAME,
     { label: "Generate a random value", kind: "checkbox" },
-    { label: "Value", kind: "textarea", isOptional: true, isShown: (_name, isRandom) => !isRandom },
+    { ...VALUE, isOptional: true, isShown: (_name, isRandom) => !isRandom },
   ],
   build: (name, isRandom, value) =>
     changeVariables(
       stack,
-      { expected: { [name]: null }, ...(isRandom ? { generate: [name] } : { values: { [name]: value } }) },
+      { expected: { [name]: null }, ...(isRandom ? { generate: [name] } : { values: { [name]: dropFinalBreaks(value) } }) },
       `set --stack ${stack}${formatFlag("--generate", isRandom)} ${quote(name || "NAME")}`,
     ),
 });
@@ -153,7 +161,7 @@ export function changeVariable(stack: string, name: string, label: "Edit" | "Rem
     description: `${TAKES_EFFECT}${isEdit ? "" : " The value cannot be recovered."}`,
     isDestructive: !isEdit,
     listsLosses: !isEdit,
-    fields: isEdit ? [{ label: "Value", kind: "textarea", isOptional: true }] : [],
+    fields: isEdit ? [{ ...VALUE, isOptional: true }] : [],
     async load() {
       const { items } = await request<{ items: api.VariableView[] }>("GET", pathOf(stack, "/env/values"));
       before = items.find((variable) => variable.name === name)?.value ?? null;
@@ -162,7 +170,7 @@ export function changeVariable(stack: string, name: string, label: "Edit" | "Rem
     build: (value) =>
       changeVariables(
         stack,
-        { expected: { [name]: before }, values: { [name]: isEdit ? value : null } },
+        { expected: { [name]: before }, values: { [name]: isEdit ? dropFinalBreaks(value) : null } },
         `${isEdit ? "set" : "unset"} --stack ${stack} ${name}`,
       ),
   };
@@ -175,12 +183,12 @@ export const createSecret = (stack: string): Action => ({
   permission: "operate",
   fields: [
     { label: "Name", pattern: "[A-Za-z0-9][\\w.\\-]*" },
-    { label: "Value", kind: "textarea" },
+    VALUE,
   ],
   build: (name, value) => ({
     method: "POST",
     path: `/v1/secrets/${encodeURIComponent(name)}`,
-    body: { value: encodeBase64(value), stacks: [stack] } satisfies Partial<api.SecretCreation>,
+    body: { value: encodeBase64(dropFinalBreaks(value)), stacks: [stack] } satisfies Partial<api.SecretCreation>,
     command: `swarmlet secret create ${quote(name || "NAME")} --stack ${stack}`,
   }),
 });
@@ -194,7 +202,7 @@ export const rotateSecret = (stack: string, kind: api.SecretKind, name: string):
   ...(name.startsWith(`${stack}:`) ? { permission: "deploy", stack } : { permission: "operate" }),
   isDestructive: true,
   fields: [
-    { label: "Value", kind: "textarea" },
+    kind === "config" ? { label: "Value", kind: "textarea" } : VALUE,
     {
       label: "Accept a risk (optional)",
       hint: "The password of a database is refused until you have changed it there. Then enter the id of that risk.",
@@ -202,13 +210,14 @@ export const rotateSecret = (stack: string, kind: api.SecretKind, name: string):
     },
   ],
   build(value, risks) {
+    const stored = kind === "config" ? value : dropFinalBreaks(value); // a config is a text file
     const riskIds = risks.match(/\S+/g) ?? [];
     const options =
       formatFlag("--config", kind === "config") + riskIds.map((id) => ` --accept-risk ${quote(id)}`).join("");
     return {
       method: "POST",
       path: `/v1/${kind}s/${encodeURIComponent(name)}/rotate`,
-      body: { value: encodeBase64(value), accepted_risks: riskIds } satisfies Partial<api.SecretRotation>,
+      body: { value: encodeBase64(stored), accepted_risks: riskIds } satisfies Partial<api.SecretRotation>,
       command: `swarmlet secret rotate ${quote(name)}${options}`,
     };
   },

@@ -10,9 +10,15 @@ import { pageUrl } from "../logic/urls";
 import type { Action, Call, Preview } from "./action";
 import { Plan, Risks } from "./Plan";
 import { checkMayDeploy, onStack, pathOf, STACK_NAME } from "./stacks";
+import { WaitingDeployments } from "./WaitingDeployments";
 
 const dryRun = <T,>({ path, body }: Call) => request<T>("POST", path.replace("/v1/", "/v1/dry-run/"), body);
-const showDeployment = (reply: { stack: string; number: number }) => void (location.hash = deploymentUrl(reply));
+
+/** Open the new deployment. If somebody else was faster, there is none, and the dialog says so instead. */
+function showDeployment(reply: api.StackRollbackReply | api.RestoreReply) {
+  if (reply.is_repeat) return <p>{reply.summary}</p>;
+  location.hash = deploymentUrl(reply);
+}
 
 /** Preview a rollback, and send it with the risks that the preview has shown. Confirming the dialog accepts them. */
 function requestRollback(stack: string, body: Partial<api.StackRollbackRequest>, command: string) {
@@ -27,6 +33,7 @@ function requestRollback(stack: string, body: Partial<api.StackRollbackRequest>,
       a.to === b.to &&
       JSON.stringify(a.risks) === JSON.stringify(b.risks) &&
       (a.plan && b.plan ? isSamePlan(a.plan, b.plan) : a.plan === b.plan),
+    isFutile: (reply) => reply.is_repeat,
     show: ({ summary, risks, notes, plan }) => (
       <>
         <p>{summary}</p>
@@ -50,6 +57,7 @@ const RESTORE: Preview<api.RestoreReply> = {
   fetch: dryRun,
   // The losses state the age of the data, so their texts differ in each dry run.
   isSame: (a, b) => a.number === b.number && a.to === b.to && a.losses.length === b.losses.length,
+  isFutile: (reply) => reply.is_repeat,
   show: ({ summary, is_repeat, point, to, losses, notes }) => (
     <>
       <p>{summary}</p>
@@ -73,6 +81,7 @@ export const rollBackStack = (stack: string, to: number): Action => ({
   label: `Roll back to ${to}`,
   title: `Roll ${stack} back to deployment ${to}`,
   description: "Return all services to this deployment's code. The data stays as it is.",
+  details: <WaitingDeployments stack={stack} />,
   isDestructive: true,
   ...requestRollback(stack, { to }, `swarmlet rollback ${stack} --to ${to}`),
   onDone: showDeployment,
@@ -100,6 +109,7 @@ export const restore = (stack: string, point: api.RestorePointView, context: Res
   ...onStack(stack),
   label: "Restore",
   description: "Replace the data, and run the code of that time. All services restart, and the replaced data is kept.",
+  details: <WaitingDeployments stack={stack} />,
   isDestructive: true,
   fields: [
     {

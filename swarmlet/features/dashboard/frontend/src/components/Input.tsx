@@ -14,6 +14,8 @@ export interface Field {
   pattern?: string;
   placeholder?: string;
   hint?: string;
+  /** Return a remark on the typed value, which is shown below it. */
+  describe?(value: string): string;
   isOptional?: boolean;
   /** Decide from the values of all fields whether it applies. */
   isShown?(...values: string[]): boolean;
@@ -51,6 +53,7 @@ export function Input({ field, value, obstacle, onInput }: Props) {
     onInput: (event: { currentTarget: { value: string } }) => onInput(event.currentTarget.value),
   };
   const text = { placeholder, spellcheck: false, autocapitalize: "off" } as const;
+  const remark = field.describe?.(value);
   const autocomplete = kind === "password" ? "new-password" : "off";
   return (
     <label>
@@ -69,6 +72,7 @@ export function Input({ field, value, obstacle, onInput }: Props) {
         <input type={(kind ?? "text") as "text"} {...{ min, max, pattern, autocomplete }} {...shared} {...text} />
       )}
       {hint && <small>{hint}</small>}
+      {remark && <small role="status">{remark}</small>}
     </label>
   );
 }

@@ -1,9 +1,10 @@
 /** Inline representations of single values. */
 import { signal } from "@preact/signals";
-import { formatDuration, formatRelative, shortenImage, UNKNOWN } from "../logic/format";
+import { formatDate, formatDuration, formatRelative, shortenImage, UNKNOWN } from "../logic/format";
 import { toneOf } from "../logic/health";
 import { pageUrl } from "../logic/urls";
 import { can } from "../state/cluster";
+import { showsExactTimes } from "../state/times";
 
 export const now = signal(Date.now() / 1000);
 setInterval(() => (now.value = Date.now() / 1000), 5000);
@@ -14,7 +15,8 @@ export function Badge({ state, count }: { state: string; count?: number }) {
 
 export function Time({ at }: { at?: number | null }) {
   if (!at) return <>{UNKNOWN}</>;
-  return <time title={String(new Date(at * 1000))}>{formatRelative(at, now.value)}</time>;
+  const [exact, relative] = [formatDate(at), formatRelative(at, now.value)];
+  return showsExactTimes.value ? <time title={relative}>{exact}</time> : <time title={exact}>{relative}</time>;
 }
 
 /** Show the time between two Unix times. While `to` is 0, it keeps growing. */
@@ -75,7 +77,8 @@ export function Usage({
   );
 }
 
-/** Show a message of the API, with its `quoted` parts as code. */
+/** Show a message of the API, with its `quoted` parts and its 'swarmlet' commands as code. */
 export function Prose({ text = "" }: { text?: string }) {
-  return <>{text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? <code>{part}</code> : part))}</>;
+  const parts = text.split(/(`[^`]+`|'swarmlet [^']+')/);
+  return <>{parts.map((part, index) => (index % 2 ? <code class="chip">{part.slice(1, -1)}</code> : part))}</>;
 }

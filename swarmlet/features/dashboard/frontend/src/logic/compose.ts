@@ -4,10 +4,51 @@ import { isMap, isScalar, parseDocument, stringify, type Pair, type ParsedNode, 
 const EXTENSION = "x-swarmlet";
 const parse = (text: string) => parseDocument(text, { merge: true, logLevel: "silent" });
 
-/** Return the names of a file's services; none if it is malformed. */
-export function listServices(text: string): string[] {
-  const services = parse(text).get("services");
-  return isMap(services) ? services.items.map(({ key }) => String(key)) : [];
+const DATABASE_IMAGE = /(^|\/)(postgres|postgis|pgvector|timescaledb|mysql|mariadb|mongo|redis|valkey|memcached)[^/]*$/;
+const DATABASE_PORTS = ["3306", "5432", "6379", "11211", "27017"];
+
+/** A service to which a domain can be added. */
+export interface RouteTarget {
+  name: string;
+  /** The first file that defines it. */
+  file: string;
+  /** Its TCP ports in `ports` and `expose`, as they are written. */
+  ports: string[];
+  isDatabase: boolean;
+}
+
+/** List the services of these files, beginning with the likeliest web server. A malformed file has none. */
+export function listRouteTargets(files: [name: string, text: string][]): RouteTarget[] {
+  const targets = new Map<string, RouteTarget>();
+  for (const [file, text] of files) {
+    for (const [name, service] of Object.entries(readServices(text))) {
+      const target = targets.get(name) ?? { name, file, ports: [], isDatabase: false };
+      const declared = [service?.ports ?? [], service?.expose ?? []].flat();
+      target.ports = [...new Set([...target.ports, ...declared.flatMap(readTcpPort)])];
+      const hasOnlyDatabasePorts =
+        target.ports.length > 0 && target.ports.every((port) => DATABASE_PORTS.includes(port));
+      target.isDatabase ||= DATABASE_IMAGE.test(String(service?.image)) || hasOnlyDatabasePorts;
+      targets.set(name, target);
+    }
+  }
+  const rank = ({ isDatabase, ports }: RouteTarget) => (isDatabase ? 2 : ports.length ? 0 : 1);
+  return [...targets.values()].sort((a, b) => rank(a) - rank(b));
+}
+
+function readServices(text: string): Record<string, { image?: unknown; ports?: unknown; expose?: unknown } | null> {
+  const document = parse(text);
+  try {
+    return isMap(document.get("services")) ? document.toJS().services : {};
+  } catch {
+    return {}; // an alias is unknown, or expands too often
+  }
+}
+
+/** Return the container's port from an entry of `ports` or `expose`, unless it is not TCP. */
+function readTcpPort(entry: any): string[] {
+  const text = typeof entry === "object" ? `${entry?.target}/${entry?.protocol ?? "tcp"}` : String(entry);
+  const [, port, protocol = "tcp"] = /(\$\{[^}]*\}|[^:/]+)(?:\/(\w+))?$/.exec(text) ?? [];
+  return port && protocol === "tcp" ? [port] : [];
 }
 
 /** Return the text with one more ingress route for a service. Throws if that would change anything else. */

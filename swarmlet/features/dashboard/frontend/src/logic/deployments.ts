@@ -1,5 +1,5 @@
 /** Describes deployments and their logs. The cluster makes every decision about them. */
-import type { DeploymentStatus, DeploymentView, LogLine, RiskView } from "../api/schema";
+import type { DeploymentStatus, DeploymentView, LogLine, RiskKind, RiskView } from "../api/schema";
 import { formatCount, formatDate } from "./format";
 import { pageUrl } from "./urls";
 
@@ -66,3 +66,23 @@ export function appendLines(log: LogLine[], added: LogLine[], countMax: number):
 /** Count the lines that were dropped just before the line at this index. Lines are numbered from 1. */
 export const countDropped = (lines: LogLine[], index: number) =>
   lines[index]!.number - (lines[index - 1]?.number ?? 0) - 1;
+
+const VERDICT_KINDS: RiskKind[] = [
+  "loses-data",
+  "changes-data",
+  "breaks-requests",
+  "long-lock",
+  "unsafe-rollback",
+  "failed-rehearsal",
+];
+
+/** Return the risks that a rehearsal of this release has found. The cluster remembers them. */
+export const listVerdicts = (risks: RiskView[]) => risks.filter(({ kind }) => VERDICT_KINDS.includes(kind));
+
+/** Return the newest attempt to deploy, if it has not lasted. `deployments` are newest first. */
+export function findUndoneAttempt(deployments: DeploymentView[]): DeploymentView | undefined {
+  const isRelease = ({ rollback_to, data_at, rolled_back_service, is_only_rehearsal }: DeploymentView) =>
+    !rollback_to && !data_at && !rolled_back_service && !is_only_rehearsal;
+  const newest = deployments.find((deployment) => isRelease(deployment) && deployment.status !== "unchanged");
+  return newest && !newest.is_current && !isWaiting(newest.status) ? newest : undefined;
+}

@@ -11,9 +11,13 @@ export interface Remark {
 
 export function listErrors({ refusals }: Problem): Remark[] {
   return (refusals ?? []).flatMap(({ file, line, column, detail }) =>
-    file && line ? [{ file, line, column: column ?? 1, severity: "error", message: detail }] : [],
+    file && line ? [{ file, line, column: column ?? 1, severity: "error", message: dropPlace(detail, file) }] : [],
   );
 }
+
+/** Remove the `FILE:LINE:COLUMN: ` with which a message begins, since a remark is shown with its place. */
+const dropPlace = (message: string, file: string) =>
+  message.startsWith(`${file}:`) ? message.slice(file.length).replace(/^(:\d+)*: /, "") : message;
 
 /** Warnings are texts, which begin with `FILE:LINE:COLUMN: ` if they have a place. */
 export function listWarnings(warnings: string[]): Remark[] {

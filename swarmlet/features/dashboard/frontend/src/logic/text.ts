@@ -9,6 +9,16 @@ export function matchesSearch(text: string, search: string): boolean {
     .every((word) => lowered.includes(word));
 }
 
+/** Return whether to show a log line. Live and archived logs share this, so that a search finds the same in both. */
+export const matchesLine = (line: { stream: string; text: string }, search: string, onlyErrors: boolean) =>
+  !(onlyErrors && line.stream === "stdout") && matchesSearch(stripEscapes(line.text), search);
+
+/** Return an RE2 pattern for a search's longest word. RE2 cannot require several words in any order. */
+export function buildWordPattern(search: string): string {
+  const longest = search.split(/\s+/).sort((a, b) => b.length - a.length)[0];
+  return longest ? `(?i)${longest.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")}` : "";
+}
+
 /** Remove terminal escape sequences, control characters and overrides of the text direction. */
 export function stripEscapes(text: string): string {
   return text.replace(

@@ -42,7 +42,7 @@ export function listSilentNodes(volumes: VolumeView[]): string[] {
 }
 
 /** Format the command that restores this data. */
-export const formatRestore = (stack: string, { id, before_deployment }: RestorePointView) =>
+export const formatRestore = (stack: string, { id, permanent_id, before_deployment }: RestorePointView) =>
   before_deployment
     ? `swarmlet restore ${stack} --before ${before_deployment}`
-    : `swarmlet restore ${stack} --from ${quote(id)}`;
+    : `swarmlet restore ${stack} --from ${quote(permanent_id || id)}`;

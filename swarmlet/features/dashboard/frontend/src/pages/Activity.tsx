@@ -2,7 +2,8 @@
 import type { ActivityView, AuditRecordView } from "../api/schema";
 import { Search, Select, Toggle } from "../components/controls";
 import { Card, Loaded, Notice, Page } from "../components/layout";
-import { badgeColumn, Table, timeColumn } from "../components/Table";
+import { badgeColumn, Table } from "../components/Table";
+import { formatDate } from "../logic/format";
 import { matchesSearch } from "../logic/text";
 import { Feed } from "../panels/Feed";
 import { useApi } from "../state/resource";
@@ -67,7 +68,7 @@ export function AuditPage() {
                 rows={[...items].reverse()}
                 empty="There are no such records."
                 columns={[
-                  timeColumn("Time", (record) => record.at),
+                  { title: "Time", value: (record) => record.at, cell: (record) => <time>{formatDate(record.at)}</time> },
                   { title: "User", value: (record) => record.who || "anonymous" },
                   { title: "Action", value: (record) => record.action },
                   {

@@ -76,6 +76,11 @@ export function AlertsPage() {
   );
 }
 
+function describeNotifications({ kind, only_critical, send_resolved }: ReceiverView): string {
+  if (kind === "heartbeat") return "none";
+  return `${only_critical ? "only critical" : "all"}, when they fire${send_resolved ? " and resolve" : ""}`;
+}
+
 function Receivers() {
   return (
     <Card title="Receivers" actions={<ActionButton action={addReceiver} />}>
@@ -88,11 +93,7 @@ function Receivers() {
               { title: "Name", value: (receiver) => receiver.name },
               { title: "Kind", value: (receiver) => receiver.kind },
               { title: "Server", value: (receiver) => receiver.server },
-              {
-                title: "Alerts",
-                value: ({ kind, only_critical }) =>
-                  kind === "heartbeat" ? "none" : only_critical ? "only critical" : "all",
-              },
+              { title: "Alerts", value: describeNotifications },
               {
                 title: "Actions",
                 cell: ({ name }) => (

@@ -1,6 +1,6 @@
 /** Ingress routes, their certificates, and the addresses that serve them. */
 import { ActionButton } from "../actions/ActionDialog";
-import { enableAcme } from "../actions/cluster";
+import { changeAcmeContact, enableAcme } from "../actions/cluster";
 import type { CertificateView, DnsNameView, IngressRouteView, IngressView } from "../api/schema";
 import { Search } from "../components/controls";
 import { Card, Loaded, Page } from "../components/layout";
@@ -64,8 +64,12 @@ function Certificates() {
   const contact = useApi(can("administer") && "/v1/settings").data?.items.find(
     ({ key }) => key === "ingress.acme.email",
   );
-  const actions = contact?.is_set ? (
-    <span class="muted">ACME is enabled, for {contact.value.replaceAll('"', "")}</span>
+  const email = contact?.is_set && contact.value.replaceAll('"', "");
+  const actions = email ? (
+    <>
+      <span class="muted">ACME is enabled, for {email}</span>
+      <ActionButton action={changeAcmeContact(email)} />
+    </>
   ) : (
     contact && <ActionButton action={enableAcme} primary />
   );

@@ -227,6 +227,7 @@ export function StackPage({ id }: { id: string }) {
   // A removed stack has no history, but its saved data can still be restored.
   const saved = useApi(!hasDeployments && "/v1/stacks/{stack}/timeline", { stack: id });
   const timeline = hasDeployments ? deployments : !!saved.data?.items.length && { data: { items: [] } };
+  const isFirstTabKnown = hasDeployments || !!saved.data || !!saved.error;
 
   const tabs = (
     // Without the list of follows, a stack that follows Git would look editable.
@@ -246,7 +247,7 @@ export function StackPage({ id }: { id: string }) {
                 clones={clones.filter((other) => other.parent === id && !isTemporary(other))}
               />
             ),
-            Compose: can("inspect", id) && (stack || !follow) && <Compose {...props} />,
+            Compose: can("inspect", id) && (stack || !follow) && <Compose {...props} deployments={deployments.data?.items ?? []} />,
             Git: <Git stack={id} follows={items} />,
             Updates: stack && !stack.parent && <StackUpdates stack={id} />,
             Variables: <Variables stack={id} followsGit={!!follow} />,
@@ -266,7 +267,7 @@ export function StackPage({ id }: { id: string }) {
       state={stack ? stackHealth(stack, clone) : isNew ? "not deployed" : undefined}
       actions={stack && <Actions stack={stack} clone={clone} isEditable={!!follows.data && !follow} />}
     >
-      <Loaded from={isNew ? { data: true } : { ...resource, data: !!stack }}>{() => tabs}</Loaded>
+      <Loaded from={isNew ? { data: isFirstTabKnown } : { ...resource, data: !!stack }}>{() => tabs}</Loaded>
     </Page>
   );
 }
@@ -282,7 +283,7 @@ function Actions({ stack, clone, isEditable }: { stack: StackView; clone?: Clone
       <ActionButton action={createPreview(name, clone)} />
       <ActionButton action={removeStack(stack)} />
       {isEditable && can("deploy", name) && route.value.segments[2] !== "compose" && (
-        <a class="button primary desktop-only" href={pageUrl("stacks", name, "compose")}>
+        <a class="button primary" href={pageUrl("stacks", name, "compose")}>
           Edit and deploy
         </a>
       )}

@@ -3,10 +3,11 @@ import type { ComponentChildren as Children } from "preact";
 import { useMemo, useState } from "preact/hooks";
 import { useSubmit } from "../actions/useSubmit";
 import { request } from "../api/http";
-import type { FollowView, SourceView, StackView } from "../api/schema";
+import type { DeploymentView, FollowView, SourceView, StackView } from "../api/schema";
 import { Command } from "../components/Command";
 import { Input } from "../components/Input";
 import { Card, Loaded, Notice } from "../components/layout";
+import { deploymentUrl, findUndoneAttempt } from "../logic/deployments";
 import { quote } from "../logic/format";
 import type { Remark } from "../logic/remarks";
 import { fillPath, pageUrl } from "../logic/urls";
@@ -26,6 +27,8 @@ interface Props {
   /** Absent before the first deploy. */
   stack?: StackView;
   follow?: FollowView;
+  /** Newest first. */
+  deployments: DeploymentView[];
 }
 
 export function Compose(props: Props) {
@@ -36,10 +39,13 @@ export function Compose(props: Props) {
   return <Files {...props} />;
 }
 
-function Files({ name, stack, follow, source }: Props & { source?: SourceView }) {
+function Files({ name, stack, follow, deployments, source }: Props & { source?: SourceView }) {
   const deployment = stack?.deployment ?? 0;
   const deployed = useMemo(() => startDraft(source, deployment), [source?.version, deployment]);
-  const kept = drafts.value[name];
+  // An edit of a stack that has since been removed is not the beginning of a new one.
+  const stored = drafts.value[name];
+  const orphan = !stack && stored && "edits" in stored.base ? stored : undefined;
+  const kept = orphan ? undefined : stored;
   const isOutdated = !!kept && JSON.stringify(kept.base) !== JSON.stringify(deployed.base);
   const draft = kept && !follow && (isEdited(kept) || !isOutdated) ? kept : deployed;
   const isMasked = draft === deployed && !!source?.is_masked;
@@ -53,6 +59,7 @@ function Files({ name, stack, follow, source }: Props & { source?: SourceView })
     if (text !== draft.files[filename]!.replace(/\r\n?/g, "\n"))
       setDraft(name, { ...draft, sentAs: undefined, files: { ...draft.files, [filename]: text } });
   }
+  const adopt = (composeFiles: string[], files: Draft["files"]) => setDraft(name, { ...deployed, composeFiles, files });
   const reveal = useSubmit(async () => {
     setDraft(
       name,
@@ -98,6 +105,15 @@ function Files({ name, stack, follow, source }: Props & { source?: SourceView })
       {isOutdated && draft === kept && (
         <Notice text="Somebody has deployed this stack since you began to edit. Copy your changes, discard them, and make them again in the new source." />
       )}
+      {orphan && isEdited(orphan) && isEditable && (
+        <Offer label="Continue that edit" onClick={() => adopt(orphan.composeFiles, orphan.files)}>
+          You were editing an earlier stack of this name, which has been removed.
+        </Offer>
+      )}
+      {!stack && isEditable && <Inheritance name={name} />}
+      {!follow && !isEdited(draft) && can("deploy", name) && (
+        <UndoneEdit name={name} deployments={deployments} source={source} onLoad={adopt} />
+      )}
       <Notice tone="bad" text={reveal.error} />
       <div class={isEditable ? "split" : "column"}>
         <Card title="Compose source" actions={actions}>
@@ -129,6 +145,57 @@ function Files({ name, stack, follow, source }: Props & { source?: SourceView })
 
 const Explanation = ({ children }: { children: Children }) => <p class="notice neutral">{children}</p>;
 
+const Offer = ({ label, onClick, children }: { label: string; onClick(): void; children: Children }) => (
+  <div class="notice warn problem">
+    <div>
+      <p>{children}</p>
+    </div>
+    <button onClick={onClick}>{label}</button>
+  </div>
+);
+
+interface UndoneEditProps {
+  name: string;
+  deployments: DeploymentView[];
+  /** The source that runs now. */
+  source?: SourceView;
+  onLoad(composeFiles: string[], files: Draft["files"]): void;
+}
+
+/** Offer the files of the newest deployment, if the stack does not run them. */
+function UndoneEdit({ name, deployments, source, onLoad }: UndoneEditProps) {
+  const attempt = findUndoneAttempt(deployments);
+  const parameters = { stack: name, deployment: attempt?.number };
+  const attempted = useApi(!!attempt && SOURCE, parameters).data;
+  const { submit, error } = useSubmit(async () => {
+    const path = fillPath(SOURCE, { ...parameters, reveal: attempted!.is_masked ? 1 : undefined });
+    const { compose_files, files } = await request<SourceView>("GET", path);
+    onLoad(compose_files, files);
+  });
+  if (!attempt || !attempted || JSON.stringify(attempted.files) === JSON.stringify(source?.files)) return null;
+  const outcome = { failed: "has failed", healthy: "was undone" }[attempt.status as string] ?? `was ${attempt.status}`;
+  return (
+    <>
+      <Offer label={`Edit the files of deployment ${attempt.number}`} onClick={submit}>
+        <a href={deploymentUrl(attempt)}>Deployment {attempt.number}</a> {outcome}, so its changes are not shown below.
+      </Offer>
+      <Notice tone="bad" text={error} />
+    </>
+  );
+}
+
+/** Name the variables and volumes with which a new stack begins. A removed stack of its name may have left them. */
+function Inheritance({ name }: { name: string }) {
+  const variables = useApi("/v1/stacks/{stack}/env", { stack: name }).data?.items ?? [];
+  const volumes = useApi("/v1/volumes").data?.items.filter(({ stack }) => stack === name) ?? [];
+  const listNames = (items: { name: string }[]) => items.map((item) => item.name).join(", ");
+  const sentences = [
+    variables.length ? `This stack gets the variables that are stored under its name: ${listNames(variables)}.` : "",
+    volumes.length ? `If it mounts ${listNames(volumes)}, it gets the data that is there.` : "",
+  ];
+  return <Notice tone="neutral" text={sentences} />;
+}
+
 function Footnotes({ name, source }: { name: string; source?: SourceView }) {
   const kept = [
     ...(source?.kept_paths ?? []),
@@ -157,15 +224,13 @@ function Footnotes({ name, source }: { name: string; source?: SourceView }) {
 function DomainForm({ draft, onEdit }: { draft: Draft; onEdit(file: string, text: string): void }) {
   const module = useEditorModule().data;
   const [[chosen, host, port], setValues] = useState<[string, string, string]>(["", "", ""]);
-  const fileOf = new Map(
-    [...draft.composeFiles]
-      .reverse()
-      .flatMap((file) => module?.listServices(draft.files[file]!).map((service) => [service, file] as const) ?? []),
-  );
-  const service = fileOf.has(chosen) ? chosen : ([...fileOf.keys()][0] ?? "");
+  const targets = module?.listRouteTargets(draft.composeFiles.map((file) => [file, draft.files[file]!])) ?? [];
+  const target = targets.find(({ name }) => name === chosen) ?? targets[0];
+  const service = target?.name ?? "";
+  const onlyPort = target?.ports.length === 1 ? target.ports[0] : undefined;
   const close = () => setParameter("domain", "");
   const { submit, error } = useSubmit(async () => {
-    const file = fileOf.get(service)!;
+    const { file } = target!;
     onEdit(
       file,
       module!.addRoute(draft.files[file]!.replace(/\r\n?/g, "\n"), service, host.trim(), Number(port) || null),
@@ -182,16 +247,25 @@ function DomainForm({ draft, onEdit }: { draft: Draft; onEdit(file: string, text
           onInput={(next) => setValues([service, next, port])}
         />
         <Input
-          field={{ label: "Service", options: [...fileOf.keys()].map((name) => [name, name]) }}
+          field={{ label: "Service", options: targets.map(({ name }) => [name, name]) }}
           value={service}
           onInput={(next) => setValues([next, host, port])}
         />
         <Input
-          field={{ label: "Container port", kind: "number", min: 1, placeholder: "automatic", isOptional: true }}
+          field={{ label: "Container port", kind: "number", min: 1, max: 65_535, placeholder: onlyPort, isOptional: !!onlyPort }}
           value={port}
           onInput={(next) => setValues([service, host, next])}
         />
       </div>
+      {target?.isDatabase && (
+        <Notice text={`${service} looks like a database. A domain forwards HTTP, which a database does not speak.`} />
+      )}
+      {target && !target.isDatabase && !onlyPort && (
+        <p class="muted">
+          {service} declares {target.ports.length ? `the ports ${target.ports.join(", ")}` : "no port"}. Enter the port
+          on which it serves HTTP.
+        </p>
+      )}
       <Notice tone="bad" text={error} />
       <div class="row">
         <p class="muted">

@@ -17,12 +17,13 @@ import {
   describeStatus,
   listStages,
 } from "../logic/deployments";
-import { formatClock, formatCount, formatDuration } from "../logic/format";
+import { formatClock, formatCount, formatDuration, formatZone } from "../logic/format";
 import { toneOf } from "../logic/health";
 import { stripEscapes } from "../logic/text";
 import { can } from "../state/cluster";
 import { useDeploymentLog } from "../state/deploymentLog";
 import { useApi } from "../state/resource";
+import { Access } from "./Access";
 import { Editor } from "./Editor";
 import { Commit } from "./Git";
 import { Report } from "./Report";
@@ -36,6 +37,7 @@ export function Deployment({ stack, number, repository }: { stack: string; numbe
       {(deployment) => (
         <>
           <Summary deployment={deployment} repository={repository} />
+          {deployment.is_current && <Access stack={stack} />}
           {can("inspect", stack) ? (
             <Log deployment={deployment} />
           ) : (
@@ -92,11 +94,11 @@ function Summary({ deployment, repository }: { deployment: DeploymentView; repos
       />
       <div class="entry column tight">
         <ol class="stages" aria-label="Stages">
-          {listStages(deployment, now.value).map((stage) => (
+          {listStages(deployment, now.value).map((stage, index) => (
             <li class={toneOf(stage.status)}>
               {stage.status}
               <small>
-                {formatClock(stage.at)}
+                {formatClock(stage.at)} {index === 0 && formatZone(stage.at)}
                 {!!stage.durationS && ` · ${formatDuration(stage.durationS)}`}
               </small>
             </li>

@@ -3,12 +3,12 @@ import { useState } from "preact/hooks";
 import type { ActivityView } from "../api/schema";
 import { Empty, Loaded } from "../components/layout";
 import { Link } from "../components/values";
-import { formatClock } from "../logic/format";
+import { formatClock, formatZone } from "../logic/format";
 import { useApi } from "../state/resource";
 
 const PAGE_ENTRIES = 100;
 const dayOf = ({ at }: ActivityView) =>
-  new Date(at * 1000).toLocaleDateString("en", { weekday: "long", month: "long", day: "numeric" });
+  `${new Date(at * 1000).toLocaleDateString("en", { weekday: "long", month: "long", day: "numeric" })} (${formatZone(at)})`;
 
 interface Props {
   stack?: string;

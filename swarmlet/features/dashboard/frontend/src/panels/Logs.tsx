@@ -4,7 +4,7 @@ import type { TaskView } from "../api/schema";
 import { Search, Select, Toggle } from "../components/controls";
 import { Loaded, Notice } from "../components/layout";
 import { formatClock, formatCount, stackOf } from "../logic/format";
-import { matchesSearch } from "../logic/text";
+import { matchesLine } from "../logic/text";
 import { useLogs, type SourcedLine } from "../state/logs";
 import { useApi } from "../state/resource";
 import { getParameter, setParameter } from "../state/route";
@@ -16,9 +16,13 @@ const SHOWN_LINES_MAX = 1000;
 
 export function Logs(scope: { service?: string; stack?: string }) {
   const isArchive = !!getParameter("archive");
-  const tasks = useApi(!isArchive && "/v1/tasks", { ...scope, all: 1 });
+  const service = scope.service ?? (getParameter("service") || undefined);
+  const tasks = useApi(!isArchive && "/v1/tasks", { ...scope, service, all: 1 });
+  const services = useApi(!!scope.stack && "/v1/stacks/{stack}", { stack: scope.stack }).data?.services ?? [];
+  const serviceOptions = services.map(({ id, name }): [string, string] => [id, name]);
   return (
     <>
+      <div class="row">
       <div class="segments">
         <button aria-pressed={!isArchive} onClick={() => setParameter("archive", "")}>
           Running tasks
@@ -27,10 +31,12 @@ export function Logs(scope: { service?: string; stack?: string }) {
           Search old logs
         </button>
       </div>
+      {services.length > 1 && <Select name="service" label="Service" options={[["", "All services"], ...serviceOptions]} />}
+      </div>
       {isArchive ? (
-        <LogSearch stack={scope.stack ?? stackOf(scope.service!)} service={scope.service} />
+        <LogSearch key={service} stack={scope.stack ?? stackOf(scope.service!)} service={service} />
       ) : (
-        <Loaded from={tasks}>{({ items }) => <MergedLogs tasks={items} />}</Loaded>
+        <Loaded from={tasks}>{({ items }) => <MergedLogs key={service} tasks={items} />}</Loaded>
       )}
     </>
   );
@@ -47,8 +53,7 @@ function LogView({ tasks }: { tasks: TaskView[] }) {
   const { lines, errors } = useLogs(followed);
   const [frozen, setFrozen] = useState<SourcedLine[]>();
   const found = (frozen ?? lines).filter(
-    (line) =>
-      !(onlyErrors && line.stream === "stdout") && (!search || matchesSearch(`${line.source} ${line.text}`, search)),
+    (line) => matchesLine(line, search, !!onlyErrors),
   );
 
   const box = useRef<HTMLDivElement>(null);

@@ -8,14 +8,14 @@ import { ApiError, request } from "../api/http";
 import type { DeploymentView, DeployReply, DeployRequest, PlanView } from "../api/schema";
 import { Input } from "../components/Input";
 import { Card, Notice } from "../components/layout";
-import { Badge } from "../components/values";
-import { advisesAgainst, deploymentUrl, describeStatus, isWaiting } from "../logic/deployments";
+import { Badge, Time } from "../components/values";
+import { advisesAgainst, deploymentUrl, describeStatus, hasChangedRisk, isWaiting, listVerdicts } from "../logic/deployments";
 import { formatCount } from "../logic/format";
 import { isSamePlan } from "../logic/plans";
 import { listErrors, listWarnings, type Remark } from "../logic/remarks";
 import { fillPath, pageUrl } from "../logic/urls";
 import { can, readOnlyReason } from "../state/cluster";
-import { buildRequest, drafts, isEdited, setDraft, type Draft } from "../state/drafts";
+import { buildRequest, drafts, findRehearsal, isEdited, setDraft, setRehearsal, type Draft } from "../state/drafts";
 import { useApi } from "../state/resource";
 import { Report } from "./Report";
 
@@ -64,7 +64,8 @@ export function Release(props: Props) {
 function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: PlanView }) {
   const [plan, setPlan] = useState(firstPlan);
   const [check, setCheck] = useState("");
-  const [number, setNumber] = useState(0);
+  const number = findRehearsal(stack, draft);
+  const setNumber = (next: number) => setRehearsal(stack, draft, next);
   const rehearsed = useApi(number > 0 && "/v1/stacks/{stack}/deployments/{number}", { stack, number }).data;
 
   // The cluster remembers the verdict, so the plan has other risks once the rehearsal has ended.
@@ -76,10 +77,13 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
       .finally(() => setReplannedNumber(rehearsed.number));
   }, [rehearsed?.number, rehearsed?.ended_at]);
 
+  const verdicts = listVerdicts(plan.risks);
+  const verdictIds = verdicts.map(({ id }) => id);
+
   async function createDeployment(rehearsal: DeployRequest["rehearsal"]): Promise<DeployReply> {
     const current = await fetchPlan(stack, buildRequest(draft));
     setPlan(current);
-    if (!isSamePlan(plan, current)) {
+    if (!isSamePlan(plan, current) || hasChangedRisk(verdicts, current.risks)) {
       setNumber(0);
       throw new Error(PLAN_CHANGED);
     }
@@ -88,6 +92,8 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
       ...buildRequest(draft),
       rehearsal,
       check: rehearsal && service ? [service, "sh", "-c", command] : [],
+      // A new rehearsal replaces the verdicts, and nobody has read its report yet.
+      accepted_risks: rehearsal ? [] : verdictIds,
     };
     const reply = await request<DeployReply>("PUT", fillPath("/v1/stacks/{stack}", { stack }), body);
     if (!reply.status) throw new Error(MISSING_FILES);
@@ -115,14 +121,15 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
   }
 
   const removed = plan.services.filter((service) => service.action === "remove").length;
-  const isRisky = !!rehearsed && advisesAgainst(rehearsed);
+  const isRisky = verdicts.length > 0 || (!!rehearsed && advisesAgainst(rehearsed));
   const isRehearsing = rehearseOnly.isBusy || (number > 0 && replannedNumber !== number);
   const isBlocked = deploy.isBusy || rehearseFirst.isBusy || isRehearsing || !!readOnlyReason.value;
-  const label = removed ? `Deploy and remove ${formatCount(removed, "service")}` : isRisky ? "Deploy anyway" : "Deploy";
+  const verb = isRisky ? "Deploy anyway" : "Deploy";
+  const label = removed ? `${verb} and remove ${formatCount(removed, "service")}` : verb;
   return (
     <Card title="Plan">
       <div class="entry">
-        <Plan plan={plan} />
+        <Plan plan={plan} acceptedIds={verdictIds} />
       </div>
       {exists && plan.changes && can("exec", stack) && (
         <form class="entry column tight" aria-label="Rehearsal" onSubmit={rehearse}>
@@ -153,6 +160,12 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
       )}
       {rehearsed && <Rehearsal deployment={rehearsed} />}
       <form class="entry column" onSubmit={deploy.submit}>
+        {verdicts.length > 0 && !isRehearsing && (
+          <>
+            <Risks risks={verdicts} />
+            <p>Deploying accepts these risks in your name.</p>
+          </>
+        )}
         <Notice tone="bad" text={deploy.error} />
         <button
           class={removed || isRisky ? "danger" : "primary"}
@@ -170,9 +183,11 @@ const Rehearsal = ({ deployment }: { deployment: DeploymentView }) => (
     <div class="row">
       <Badge state={describeStatus(deployment)} />
       <a href={deploymentUrl(deployment)}>Log of deployment {deployment.number}</a>
+      <span class="muted">
+        <Time at={deployment.created_at} />
+      </span>
       <div class="row end">{!deployment.ended_at && <ActionButton action={cancelDeployment(deployment)} />}</div>
     </div>
     {deployment.rehearsal ? <Report report={deployment.rehearsal} /> : <Notice text={deployment.reason} />}
-    <Risks risks={deployment.risks} />
   </div>
 );

@@ -1,8 +1,9 @@
-/** A stack's stored variables, secrets and configs. The tables never have their values. */
-import { ActionButton } from "../actions/ActionDialog";
+/** A stack's stored variables, secrets and configs. A value is fetched only on request. */
+import { ActionButton, changeCount } from "../actions/ActionDialog";
 import { addVariable, changeVariable, createSecret, pasteVariables, rotateSecret } from "../actions/stacks";
 import type { SecretKind, SecretView, VariableView } from "../api/schema";
 import { Card, Loaded } from "../components/layout";
+import { StoredValue } from "../components/StoredValue";
 import { Table, timeColumn } from "../components/Table";
 import { Badge, Links } from "../components/values";
 import { stackOf } from "../logic/format";
@@ -35,7 +36,12 @@ export function Variables({ stack, followsGit }: { stack: string; followsGit: bo
               }
               columns={[
                 { title: "Name", value: ({ name }) => name, cell: ({ name }) => <code>{name}</code> },
-                { title: "Value", cell: () => <span class="muted">••••••••</span> },
+                {
+                  title: "Value",
+                  // A value that is shown is hidden again once it may have changed.
+                  cell: ({ name }) => <StoredValue key={changeCount.value} stack={stack} name={name} />,
+                  wraps: true,
+                },
                 {
                   title: "Actions",
                   cell: ({ name }) => (

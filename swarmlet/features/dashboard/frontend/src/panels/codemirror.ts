@@ -10,7 +10,7 @@ import { EditorView, highlightActiveLine, keymap, lineNumbers } from "@codemirro
 import { classHighlighter } from "@lezer/highlight";
 import type { Remark } from "../logic/remarks";
 
-export { addRoute, listServices } from "../logic/compose";
+export { addRoute, listRouteTargets } from "../logic/compose";
 
 /** Replace a selection ourselves. Chrome would carry its colour over in a style attribute, which the page forbids. */
 const replaceSelection = EditorView.domEventHandlers({

@@ -9,6 +9,7 @@ import { can, readOnlyReason, status } from "../state/cluster";
 import { useApi } from "../state/resource";
 import { route } from "../state/route";
 import { theme, toggleTheme } from "../state/theme";
+import { showsExactTimes, toggleExactTimes } from "../state/times";
 import { ICONS, SECTIONS } from "./sections";
 
 const focusMain = () => document.querySelector("main")?.focus({ preventScroll: true });
@@ -108,6 +109,9 @@ function Sidebar({ user, current }: { user: string; current: string }) {
         <div class="row">
           <button class="quiet" onClick={toggleTheme}>
             {theme.value === "dark" ? "Light" : "Dark"} theme
+          </button>
+          <button class="quiet" onClick={toggleExactTimes}>
+            {showsExactTimes.value ? "Relative" : "Exact"} times
           </button>
           <button class="quiet" onClick={submit}>
             Log out

@@ -15,7 +15,24 @@ export interface Draft {
 
 export const drafts = signal<Record<string, Draft | undefined>>({});
 
-export const setDraft = (stack: string, draft?: Draft) => void (drafts.value = { ...drafts.value, [stack]: draft });
+/** The last rehearsal that this tab has started for each stack, so that its report survives a visit to its log. */
+const rehearsals = signal<Record<string, { request: string; number: number } | undefined>>({});
+
+export function setDraft(stack: string, draft?: Draft): void {
+  drafts.value = { ...drafts.value, [stack]: draft };
+  if (!draft) rehearsals.value = { ...rehearsals.value, [stack]: undefined };
+}
+
+export function setRehearsal(stack: string, draft: Draft, number: number): void {
+  rehearsals.value = { ...rehearsals.value, [stack]: { request: JSON.stringify(buildRequest(draft)), number } };
+}
+
+/** Return the number of the deployment that has rehearsed exactly these files, or 0. */
+export function findRehearsal(stack: string, draft: Draft): number {
+  const rehearsal = rehearsals.value[stack];
+  return rehearsal?.request === JSON.stringify(buildRequest(draft)) ? rehearsal.number : 0;
+}
+
 export const isEdited = (draft?: Draft) => !!draft && JSON.stringify(draft.files) !== JSON.stringify(draft.original);
 
 export function startDraft(source: SourceView | undefined, deployment: number): Draft {
@@ -34,6 +51,6 @@ export function buildRequest({ base, composeFiles, files }: Draft): Partial<Depl
 const user = computed(() => (session.value.state === "authenticated" ? session.value.whoami.name : ""));
 let owner = "";
 effect(() => {
-  if (user.value && user.value !== owner) [drafts.value, owner] = [{}, user.value];
+  if (user.value && user.value !== owner) [drafts.value, rehearsals.value, owner] = [{}, {}, user.value];
 });
 addEventListener("beforeunload", (event) => Object.values(drafts.value).some(isEdited) && event.preventDefault());

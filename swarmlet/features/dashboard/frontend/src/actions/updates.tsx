@@ -5,6 +5,7 @@ import { describeVersions } from "../logic/updates";
 import type { Action } from "./action";
 import { showDeployment } from "./deployments";
 import { onStack, pathOf } from "./stacks";
+import { WaitingDeployments } from "./WaitingDeployments";
 
 export const checkUpdates = (stack: string): Action => ({
   ...onStack(stack),
@@ -24,6 +25,7 @@ export function applyUpdate(update: UpdateView): Action {
     description:
       `Rehearse ${describeVersions(update)} on a copy, and deploy it if it passes. ` +
       "If the rehearsal finds a risk, the deployment is held for approval.",
+    details: <WaitingDeployments stack={stack} />,
     build: () => ({
       method: "POST",
       path: pathOf(stack, "/updates"),
