@@ -172,7 +172,6 @@ def test_new_stack_does_not_begin_with_the_edit_of_a_removed_one(page: Page, lab
         expect(dialog).to_contain_text("Your edit of its Compose source is discarded")
         expect(dialog.locator(".loss", has_text="COLOUR")).to_be_visible()
         dialog.get_by_label("Type dashboard").fill(remover)
-        dialog.get_by_label("Give up the only copy").check()
         check_both_widths(page)
         button(dialog, "Remove").click()
         expect(page.locator("h1")).to_have_text("Stacks")

@@ -121,7 +121,10 @@ export const addVariable = (stack: string): Action => ({
   build: (name, isRandom, value) =>
     changeVariables(
       stack,
-      { expected: { [name]: null }, ...(isRandom ? { generate: [name] } : { values: { [name]: dropFinalBreaks(value) } }) },
+      {
+        expected: { [name]: null },
+        ...(isRandom ? { generate: [name] } : { values: { [name]: dropFinalBreaks(value) } }),
+      },
       `set --stack ${stack}${formatFlag("--generate", isRandom)} ${quote(name || "NAME")}`,
     ),
 });
@@ -181,10 +184,7 @@ export const createSecret = (stack: string): Action => ({
   target: `for ${stack}`,
   description: "The Compose file can then declare it with 'external: true'. Its value is never shown here again.",
   permission: "operate",
-  fields: [
-    { label: "Name", pattern: "[A-Za-z0-9][\\w.\\-]*" },
-    VALUE,
-  ],
+  fields: [{ label: "Name", pattern: "[A-Za-z0-9][\\w.\\-]*" }, VALUE],
   build: (name, value) => ({
     method: "POST",
     path: `/v1/secrets/${encodeURIComponent(name)}`,

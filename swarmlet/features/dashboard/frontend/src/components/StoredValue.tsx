@@ -11,7 +11,10 @@ export function StoredValue({ stack, name }: { stack: string; name: string }) {
   const [value, setValue] = useState<string>();
   const [isCopied, setCopied] = useState(false);
   async function fetchValue(): Promise<string> {
-    const { items } = await request<{ items: VariableView[] }>("GET", fillPath("/v1/stacks/{stack}/env/values", { stack }));
+    const { items } = await request<{ items: VariableView[] }>(
+      "GET",
+      fillPath("/v1/stacks/{stack}/env/values", { stack }),
+    );
     const stored = items.find((variable) => variable.name === name)?.value;
     if (stored == null) throw new Error(`${name} is no longer stored.`);
     return stored;
@@ -33,7 +36,13 @@ export function StoredValue({ stack, name }: { stack: string; name: string }) {
         </button>
       )}
       {can("deploy", stack) && isSecureContext && (
-        <button type="button" class="quiet link" aria-label={`Copy ${name}`} onClick={copy.submit} onBlur={() => setCopied(false)}>
+        <button
+          type="button"
+          class="quiet link"
+          aria-label={`Copy ${name}`}
+          onClick={copy.submit}
+          onBlur={() => setCopied(false)}
+        >
           {isCopied ? "Copied" : "Copy"}
         </button>
       )}

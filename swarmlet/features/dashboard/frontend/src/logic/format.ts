@@ -30,9 +30,11 @@ export function formatRelative(at: number, now: number): string {
 
 export const formatClock = (at: number) => new Date(at * 1000).toTimeString().slice(0, 8);
 /** Format a Unix time in the browser's time zone, as in "2027-01-31 14:05:09 CET". The agent's messages use UTC. */
-export const formatDate = (at: number) => new Date(at * 1000).toLocaleString("sv", { timeZoneName: "short" });
+export const formatDate = (at: number) => `${new Date(at * 1000).toLocaleString("sv")} ${formatZone(at)}`;
+const ZONE_FORMAT = new Intl.DateTimeFormat("en-GB", { timeZoneName: "short" });
 /** Name the browser's time zone at a Unix time. */
-export const formatZone = (at: number) => formatDate(at).split(" ").slice(2).join(" ");
+export const formatZone = (at: number) =>
+  ZONE_FORMAT.formatToParts(at * 1000).find(({ type }) => type === "timeZoneName")!.value;
 export const formatCount = (count: number, noun: string) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 export const stackOf = (service: string) => service.split(".")[0]!;
 

@@ -68,7 +68,11 @@ export function AuditPage() {
                 rows={[...items].reverse()}
                 empty="There are no such records."
                 columns={[
-                  { title: "Time", value: (record) => record.at, cell: (record) => <time>{formatDate(record.at)}</time> },
+                  {
+                    title: "Time",
+                    value: (record) => record.at,
+                    cell: (record) => <time>{formatDate(record.at)}</time>,
+                  },
                   { title: "User", value: (record) => record.who || "anonymous" },
                   { title: "Action", value: (record) => record.action },
                   {

@@ -1,7 +1,7 @@
 /** Ingress routes, their certificates, and the addresses that serve them. */
 import { ActionButton } from "../actions/ActionDialog";
 import { changeAcmeContact, enableAcme } from "../actions/cluster";
-import type { CertificateView, DnsNameView, IngressRouteView, IngressView } from "../api/schema";
+import type { CertificateView, DnsNameView, IngressNodeView, IngressRouteView, IngressView } from "../api/schema";
 import { Search } from "../components/controls";
 import { Card, Loaded, Page } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
@@ -111,23 +111,28 @@ function DnsNames({ names }: { names: DnsNameView[] }) {
   );
 }
 
+function addressHealth({ node, is_up, problems }: IngressNodeView): string {
+  if (!node) return "unavailable";
+  if (!is_up) return "down";
+  return problems.length ? "warning" : "ready";
+}
+
 function Addresses({ ingress }: { ingress: IngressView }) {
   const floating = ingress.vips.map(({ address, holder, problems }) => ({
     address: `${address} (floating)`,
     node: holder ?? "",
+    is_up: true,
     problems: Object.entries(problems).map((entry) => entry.join(": ")),
   }));
   return (
     <Card title="Addresses">
-      <Table<IngressView["nodes"][number]>
+      <Table<IngressNodeView>
         rows={[...floating, ...ingress.nodes]}
         empty="No node serves ingress traffic."
         columns={[
           { title: "Address", value: (row) => row.address },
           linkColumn("Node", "nodes", (row) => row.node),
-          badgeColumn("Status", ({ node, problems }) =>
-            !node ? "unavailable" : problems.length ? "warning" : "ready",
-          ),
+          badgeColumn("Status", addressHealth),
           { title: "Problem", value: (row) => row.problems.join("; "), wraps: true },
         ]}
       />

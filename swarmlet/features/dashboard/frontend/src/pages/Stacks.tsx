@@ -247,7 +247,9 @@ export function StackPage({ id }: { id: string }) {
                 clones={clones.filter((other) => other.parent === id && !isTemporary(other))}
               />
             ),
-            Compose: can("inspect", id) && (stack || !follow) && <Compose {...props} deployments={deployments.data?.items ?? []} />,
+            Compose: can("inspect", id) && (stack || !follow) && (
+              <Compose {...props} deployments={deployments.data?.items ?? []} />
+            ),
             Git: <Git stack={id} follows={items} />,
             Updates: stack && !stack.parent && <StackUpdates stack={id} />,
             Variables: <Variables stack={id} followsGit={!!follow} />,

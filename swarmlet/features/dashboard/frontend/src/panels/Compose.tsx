@@ -252,7 +252,14 @@ function DomainForm({ draft, onEdit }: { draft: Draft; onEdit(file: string, text
           onInput={(next) => setValues([next, host, port])}
         />
         <Input
-          field={{ label: "Container port", kind: "number", min: 1, max: 65_535, placeholder: onlyPort, isOptional: !!onlyPort }}
+          field={{
+            label: "Container port",
+            kind: "number",
+            min: 1,
+            max: 65_535,
+            placeholder: onlyPort,
+            isOptional: !!onlyPort,
+          }}
           value={port}
           onInput={(next) => setValues([service, host, next])}
         />

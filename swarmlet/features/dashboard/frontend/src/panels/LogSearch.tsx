@@ -26,7 +26,11 @@ export function LogSearch({ stack, service }: { stack: string; service?: string 
   const { submit, isBusy, error } = useSubmit(async () => {
     setReply(undefined);
     const [search, onlyErrors] = [getParameter("q"), !!getParameter("stderr")];
-    const filter = { service, grep: getParameter("grep") || buildWordPattern(search), revision: getParameter("revision") };
+    const filter = {
+      service,
+      grep: getParameter("grep") || buildWordPattern(search),
+      revision: getParameter("revision"),
+    };
     const range = { since: getTime("since"), until: getTime("until"), tail: LINES_MAX };
     const path = fillPath("/v1/stacks/{stack}/logs", { stack, ...filter, ...range });
     const candidates = await request<LogSearchReply>("GET", path);

@@ -23,15 +23,17 @@ export function Logs(scope: { service?: string; stack?: string }) {
   return (
     <>
       <div class="row">
-      <div class="segments">
-        <button aria-pressed={!isArchive} onClick={() => setParameter("archive", "")}>
-          Running tasks
-        </button>
-        <button aria-pressed={isArchive} onClick={() => setParameter("archive", "1")}>
-          Search old logs
-        </button>
-      </div>
-      {services.length > 1 && <Select name="service" label="Service" options={[["", "All services"], ...serviceOptions]} />}
+        <div class="segments">
+          <button aria-pressed={!isArchive} onClick={() => setParameter("archive", "")}>
+            Running tasks
+          </button>
+          <button aria-pressed={isArchive} onClick={() => setParameter("archive", "1")}>
+            Search old logs
+          </button>
+        </div>
+        {services.length > 1 && (
+          <Select name="service" label="Service" options={[["", "All services"], ...serviceOptions]} />
+        )}
       </div>
       {isArchive ? (
         <LogSearch key={service} stack={scope.stack ?? stackOf(scope.service!)} service={service} />
@@ -52,9 +54,7 @@ function LogView({ tasks }: { tasks: TaskView[] }) {
   const followed = candidates.slice(0, STREAMS_MAX);
   const { lines, errors } = useLogs(followed);
   const [frozen, setFrozen] = useState<SourcedLine[]>();
-  const found = (frozen ?? lines).filter(
-    (line) => matchesLine(line, search, !!onlyErrors),
-  );
+  const found = (frozen ?? lines).filter((line) => matchesLine(line, search, !!onlyErrors));
 
   const box = useRef<HTMLDivElement>(null);
   useLayoutEffect(() => void (frozen || box.current!.scrollTo(0, box.current!.scrollHeight)));

@@ -9,7 +9,14 @@ import type { DeploymentView, DeployReply, DeployRequest, PlanView } from "../ap
 import { Input } from "../components/Input";
 import { Card, Notice } from "../components/layout";
 import { Badge, Time } from "../components/values";
-import { advisesAgainst, deploymentUrl, describeStatus, hasChangedRisk, isWaiting, listVerdicts } from "../logic/deployments";
+import {
+  advisesAgainst,
+  deploymentUrl,
+  describeStatus,
+  hasChangedRisk,
+  isWaiting,
+  listVerdicts,
+} from "../logic/deployments";
 import { formatCount } from "../logic/format";
 import { isSamePlan } from "../logic/plans";
 import { listErrors, listWarnings, type Remark } from "../logic/remarks";
