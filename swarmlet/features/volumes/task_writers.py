@@ -16,7 +16,7 @@ from swarmlet.features.databases.scripts import build_argv
 from swarmlet.features.databases.table import find_flush_script, find_start_script
 from swarmlet.features.volumes.errors import StorageError
 from swarmlet.features.volumes.storage.freezing import Freezer, Work
-from swarmlet.model.databases import DatabaseKind, identify_program, identify_server
+from swarmlet.model.databases import DatabaseKind, identify_image, identify_program, identify_server
 from swarmlet.model.ids import TaskId, VolumeId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase
@@ -24,6 +24,7 @@ from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import ContainerId, ContainerState, ExecResult, Runtime
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.runner import TaskRunner
+from swarmlet.node.tasks.state import LocalTaskState
 
 FLUSH_TIMEOUT_S = 900.0
 CHECK_TIMEOUT_S = 10.0
@@ -32,6 +33,7 @@ SETTLE_POLL_S = 0.1
 FIRST_START_MAX_S = 900.0
 """After running this long, a database counts as started, even if the check for its listening port still fails."""
 PROCESSES_READ_MAX = 64
+KILLED_EXIT_CODE = 137
 WARNING_CHARACTERS_MAX = 300
 
 
@@ -130,12 +132,19 @@ class VolumeWriters:
 
     async def _flush(self, runner: TaskRunner, task: Task, container: ContainerId) -> str:
         """Flush a container if it runs a known database. Return the reason for a failure, or ""."""
+        script = find_flush_script(identify_image(task.template.image))  # a guess, in case the container cannot tell
         try:
             script = find_flush_script(await self._identify(runner, task, container))
             result = await self._run_script(runner, task, container, script, FLUSH_TIMEOUT_S) if script else None
+            cause = (result.output.strip() or "no message") if result and result.exit_code else ""
         except SwarmletError as error:
-            return str(error)
-        return (result.output.strip() or "no message") if result and result.exit_code else ""
+            cause = str(error)
+
+        # A task that is being stopped takes no more commands. A database then saves its data, unless it is killed.
+        if cause and await _wait_if_stopping(runner.task_state, task):
+            is_killed_database = script is not None and runner.task_state.exit_code == KILLED_EXIT_CODE
+            return "it was killed before it had shut down" if is_killed_database else ""
+        return cause
 
     async def _has_database_started(self, runner: TaskRunner, task: Task, container: ContainerId) -> bool:
         """Return False while a known database initializes or recovers, and True for any other container.
@@ -180,6 +189,18 @@ class VolumeWriters:
             return str(cgroup)
         task = runner.task_state.task_id
         raise StorageError(f"task {task} has just ended, or has no cgroup to freeze (rootless Podman needs cgroup v2)")
+
+
+async def _wait_if_stopping(state: LocalTaskState, task: Task) -> bool:
+    """Wait for the end of a task that is being stopped. Return False for any other task, or if it does not end."""
+    if state.wants_to_run:
+        return False
+    deadline = time.monotonic() + min(task.template.stop_timeout_s + SETTLE_TIMEOUT_S, FLUSH_TIMEOUT_S)
+    while state.is_active:
+        if time.monotonic() >= deadline:
+            return False
+        await asyncio.sleep(SETTLE_POLL_S)
+    return True
 
 
 def _running_container(runner: TaskRunner) -> ContainerId | None:
