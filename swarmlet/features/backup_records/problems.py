@@ -265,9 +265,9 @@ def _describe_weak_redundancy(state: ClusterState) -> Iterator[str]:
         if redundancy < wanted:
             loss = "one node" if redundancy is Redundancy.NONE else "the node with its data and one other"
             yield (
-                f"The newest backup of {stack} may not survive the loss of {loss}. Unless a new one follows, it needs "
-                "more nodes that are up and that its placement constraints allow, or S3 or SFTP "
-                "('swarmlet backup repository set')."
+                f"The newest backup of {stack} has too few copies, so it may not survive the loss of {loss}. "
+                f"Copies go only to nodes that are up and allowed by the placement constraints of {stack}. "
+                "Provide another such node, or back up to S3 or SFTP with 'swarmlet backup repository set'."
             )
 
 
