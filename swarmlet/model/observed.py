@@ -331,6 +331,8 @@ class DiskReading(FrozenModel):
     free_bytes: int = Field(ge=0, le=2**63)
     full_in_s: int = Field(ge=0, le=2**63)
     """0 means that it is already nearly full."""
+    capacity_bytes: int = Field(default=0, ge=0, le=2**63)
+    """0 if unknown. It tells whether this is a disk for volumes."""
 
 
 class NodeAlertReadings(FrozenModel):

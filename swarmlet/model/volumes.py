@@ -343,6 +343,16 @@ class SnapshotInfo(FrozenModel):
     """Whether a running database has failed to write its memory to disk for it."""
 
 
+class RepositoryStall(FrozenModel):
+    """A backup repository that has stopped serving a node."""
+
+    repository: PublicName
+    since: float = Field(ge=0, le=2**40)
+    """The Unix time of the first request that it has not served."""
+    cause: PublicReport = ""
+    """The error of the last request. Empty if there was no response at all."""
+
+
 class CopyReport(FrozenModel):
     """A node's gossiped report on its copy of a volume."""
 
@@ -351,12 +361,19 @@ class CopyReport(FrozenModel):
     has_data: bool = False
     """The node has files of that epoch that tasks have mounted, not only snapshots or a replica."""
     used_bytes: int | None = None
-    """None until measured. Refreshed rarely, like `free_bytes`."""
+    """None until measured. Refreshed rarely."""
     is_empty: bool | None = None
     """Whether that measurement found no file or directory in it; None until measured."""
     free_bytes: int | None = None
     """Free space of the file system that holds the copy."""
     capacity_bytes: int | None = None
+    free_inodes: int | None = Field(default=None, ge=0, lt=2**63)
+    """Reported only while the file system is short of inodes, like the next two."""
+    capacity_inodes: int | None = Field(default=None, ge=0, lt=2**64)
+    file_count: int | None = Field(default=None, ge=0, lt=2**63)
+    """The inodes that the copy takes, without its snapshots."""
+    stall: RepositoryStall | None = None
+    """Set while the backup or the restore of this copy waits for its repository."""
     synced_at: float = 0.0
     """For a replica: when the primary took the newest snapshot that this node has of all volumes in the group.
 

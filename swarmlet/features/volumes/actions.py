@@ -134,10 +134,8 @@ class ActionRunner:
             case ActionKind.FILL if operation:
                 await self._fill_for_restore(volume, operation, progress)
             case ActionKind.COPY if operation:
-                copy = partial(
-                    self._run_move_pass, volume, operation, assignment.group, progress, is_final=action.is_final
-                )
-                await _repeat_until_quick(copy, action)
+                copy = partial(self._run_move_pass, volume, operation, assignment.group, is_final=action.is_final)
+                await _repeat_until_quick(copy, action, progress)
             case ActionKind.SNAPSHOT if operation and action.is_final:
                 await self._sets.capture_operation(operation, progress)
             case ActionKind.SNAPSHOT if operation:
@@ -301,10 +299,17 @@ def _is_full_copy(action: Action, volume: Volume, operation: VolumeOperation | N
     return action.kind is ActionKind.COPY and not action.is_final
 
 
-async def _repeat_until_quick(run_pass: Callable[[], Awaitable[None]], action: Action) -> None:
+async def _repeat_until_quick(
+    run_pass: Callable[[Progress], Awaitable[None]], action: Action, progress: Progress
+) -> None:
     """Repeat a copy pass until one is quick, which means that little is left to copy. A final pass runs once."""
-    for _ in range(1 if action.is_final else PASSES_MAX):
+
+    def report_changes(copied_bytes: int, total_bytes: int) -> None:
+        """Report a later pass, which copies only changes and would seem to stay at the start of the whole size."""
+        progress(copied_bytes, total_bytes if copied_bytes == total_bytes else 0)
+
+    for number in range(1 if action.is_final else PASSES_MAX):
         began = time.monotonic()
-        await run_pass()
+        await run_pass(report_changes if number else progress)
         if time.monotonic() - began < QUICK_PASS_S:
             return

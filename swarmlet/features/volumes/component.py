@@ -19,7 +19,14 @@ from swarmlet.features.volumes.confinement.containers import CopyContainers
 from swarmlet.features.volumes.confinement.reports import LimitReports
 from swarmlet.features.volumes.confinement.space import CopySpace
 from swarmlet.features.volumes.gate_server import GateServer
-from swarmlet.features.volumes.interfaces import ContainerLimits, HostPaths, RestoreSources, Sandbox, VolumeFiles
+from swarmlet.features.volumes.interfaces import (
+    ContainerLimits,
+    HostPaths,
+    RestoreSources,
+    Sandbox,
+    StallReports,
+    VolumeFiles,
+)
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.mounts.mounter import VolumeMounter
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
@@ -92,7 +99,9 @@ class VolumesComponent(AgentComponent):
         self._gate = GateServer(cluster.consensus, cluster.network, self._copies.is_current)
         # It registers its RPC handlers.
         VolumeServer(cluster.consensus, cluster.network, self._copies, self._space, self._rounds)
-        _provide_interfaces(agent, self._store, self._store, restorers, self._copy_containers, self._stager)
+        _provide_interfaces(
+            agent, self._store, self._store, restorers, self._copies, self._copy_containers, self._stager
+        )
 
     def build_mounter(self, value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]]) -> VolumeMounter:
         """Build the task runner's source of volumes. `value_keys` returns the keys to a task's encrypted files."""
@@ -165,6 +174,7 @@ def _provide_interfaces(
     volume_files: VolumeFiles,
     sandbox: Sandbox,
     restore_sources: RestoreSources,
+    stall_reports: StallReports,
     container_limits: ContainerLimits,
     host_paths: HostPaths,
 ) -> None:
@@ -172,5 +182,6 @@ def _provide_interfaces(
     agent.provide(volume_files, VolumeFiles)
     agent.provide(sandbox, Sandbox)
     agent.provide(restore_sources, RestoreSources)
+    agent.provide(stall_reports, StallReports)
     agent.provide(container_limits, ContainerLimits)
     agent.provide(host_paths, HostPaths)

@@ -4,8 +4,8 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterable, Callable
-from dataclasses import asdict
 from functools import partial
+from math import inf
 
 import structlog
 from msgspec import Struct, field
@@ -16,12 +16,13 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.actions import ActionRunner, count_bytes
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import RETRY_BACKOFF, Action, ActionKind, CopyFacts, CopyPlanner
+from swarmlet.features.volumes.core.disks import DiskSpace, Fullness
 from swarmlet.features.volumes.errors import PermanentError, TransferFailed
 from swarmlet.features.volumes.storage.copies import Copy, SyncSnapshot
 from swarmlet.features.volumes.storage.jobs import QUICK_JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.store import Usage, VolumeStore
 from swarmlet.model.ids import VolumeId
-from swarmlet.model.volumes import CopyReport, CopyRole, OperationStep, SnapshotInfo
+from swarmlet.model.volumes import CopyReport, CopyRole, OperationStep, RepositoryStall, SnapshotInfo
 
 RECHECK_S = 30.0
 """How soon a node notices that an idle copy has vanished from its disk."""
@@ -33,6 +34,8 @@ MEASURE_INTERVAL_S = 60.0
 """A copy is measured at most this often."""
 MEASURE_SHARE = 0.002
 """A copy is measured for at most this share of the time."""
+URGENT_MEASURE_SHARE = 0.05
+"""The same while its disk is nearly full, when users need to know what fills it."""
 USAGE_TOLERANCE = 0.05
 """A new measurement is published only if it differs from the last one by more than this fraction."""
 
@@ -72,6 +75,12 @@ class CopyWorker:
         """The id of the operation that last reported progress, its copied bytes and its total bytes."""
         self._progress_published_at = 0.0
         self._usage: Usage | None = None
+        self._measuring_s = 0.0
+        """How long the last measurement took."""
+        self._measured_at = -inf
+        self._space: DiskSpace | None = None
+        self._space_published_at = -inf
+        self._stall: RepositoryStall | None = None
         self._needs_measuring = asyncio.Event()
         self._promotable: SyncSnapshot | None = None
         """On a replica: the snapshot that a failover would promote."""
@@ -101,10 +110,28 @@ class CopyWorker:
         """What the cluster expects of this copy."""
         return self._assignment
 
-    def record_space(self, free_bytes: int, capacity_bytes: int) -> None:
-        """Report the disk's space sooner than the next measurement would."""
-        if self._usage:
-            self._record_usage(Usage(self._usage.used_bytes, free_bytes, capacity_bytes, self._usage.is_empty))
+    def record_space(self, space: DiskSpace) -> None:
+        """Report the disk's space: at once if its fullness has changed, and otherwise rarely."""
+        before = self._space
+        is_news = before is None or _rate_space(before) != _rate_space(space)
+        if before and not is_news:
+            is_due = _now() - self._space_published_at >= MEASURE_INTERVAL_S
+            is_different = _differs(before.free_bytes, space.free_bytes) or _differs(
+                before.free_inodes, space.free_inodes
+            )
+            if not (is_due and is_different):
+                return
+        self._space = space
+        self._space_published_at = _now()
+        self._publish(self.report)
+        # The sizes from before the change would blame the wrong volume.
+        if before and is_news and _now() - self._measured_at >= self._measuring_s / URGENT_MEASURE_SHARE:
+            self._needs_measuring.set()
+
+    def record_stall(self, stall: RepositoryStall | None) -> None:
+        """Report that the copy's backup or restore waits for its repository, or with None that it no longer does."""
+        self._stall = stall
+        self._publish(self.report)
 
     async def run(self) -> Assignment:
         """Work until there is nothing to do or report, and return the assignment at that time."""
@@ -328,19 +355,26 @@ class CopyWorker:
             self._context.changed.notify()
 
     def _record_progress(self, operation: str, copied_bytes: int, total_bytes: int) -> None:
-        """Store an operation's progress, and publish it at most once per `PROGRESS_INTERVAL_S`."""
+        """Store an operation's progress, and publish it once per `PROGRESS_INTERVAL_S` and when all is copied."""
+        _, earlier_bytes, earlier_total_bytes = self._progress
+        has_just_ended = earlier_bytes < earlier_total_bytes and 0 < total_bytes <= copied_bytes
         self._progress = operation, copied_bytes, total_bytes
-        if operation and _now() - self._progress_published_at >= PROGRESS_INTERVAL_S:
+        if operation and (has_just_ended or _now() - self._progress_published_at >= PROGRESS_INTERVAL_S):
             self._progress_published_at = _now()
             self._publish(self.report)
 
     def _publish(self, report: CopyReport | None) -> None:
-        """Add the latest progress and disk usage to a report, and publish it if it has changed. None withdraws it."""
+        """Add the latest progress, usage and stall to a report, and publish it if it has changed. None withdraws it."""
         operation, copied_bytes, total_bytes = self._progress
         if report and operation and operation == report.operation:
             report = report.model_copy(update={"copied_bytes": copied_bytes, "total_bytes": total_bytes})
         if report and (usage := self._usage):
-            report = report.model_copy(update=asdict(usage))
+            sizes = {"used_bytes": usage.used_bytes, "is_empty": usage.is_empty, "file_count": usage.file_count}
+            report = report.model_copy(update=sizes)
+        if report and self._space:
+            report = report.model_copy(update=_describe_space(self._space))
+        if report and report.stall != self._stall:
+            report = report.model_copy(update={"stall": self._stall})
         if report != self.report:
             self.report = report
             self._context.publish(self._id, report)
@@ -360,19 +394,39 @@ class CopyWorker:
                 except SwarmletError as error:
                     log.info("volume_not_measured", volume=self._id, error=str(error))
                     continue
-            took_s = _now() - began
-            interval_s = max(MEASURE_INTERVAL_S, took_s / MEASURE_SHARE)
-            self._record_usage(usage)
+            self._measured_at = _now()
+            self._measuring_s = self._measured_at - began
+            share = MEASURE_SHARE if usage.space.fullness is Fullness.ROOMY else URGENT_MEASURE_SHARE
+            interval_s = max(MEASURE_INTERVAL_S, self._measuring_s / share)
+            self.record_space(usage.space)
+            if self._usage is None or _differs_noticeably(self._usage, usage):
+                self._usage = usage
+                self._publish(self.report)
 
-    def _record_usage(self, usage: Usage) -> None:
-        if self._usage is None or _differs_noticeably(self._usage, usage):
-            self._usage = usage
-            self._publish(self.report)
+
+def _describe_space(space: DiskSpace) -> dict[str, int | None]:
+    """Return the fields of a report for a disk's space."""
+    lacks_inodes = space.inode_fullness is not Fullness.ROOMY
+    return {
+        "free_bytes": space.free_bytes,
+        "capacity_bytes": space.capacity_bytes,
+        "free_inodes": space.free_inodes if lacks_inodes else None,
+        "capacity_inodes": space.capacity_inodes if lacks_inodes else None,
+    }
+
+
+def _rate_space(space: DiskSpace) -> tuple[Fullness, Fullness, int]:
+    """Return the properties of a disk whose change is published at once. The capacity identifies the disk."""
+    return space.byte_fullness, space.inode_fullness, space.capacity_bytes
 
 
 def _differs_noticeably(before: Usage, after: Usage) -> bool:
-    pairs = ((before.used_bytes, after.used_bytes), (before.free_bytes, after.free_bytes))
-    return before.is_empty != after.is_empty or any(abs(new - old) > USAGE_TOLERANCE * old for old, new in pairs)
+    has_other_count = _differs(before.file_count or 0, after.file_count or 0)
+    return before.is_empty != after.is_empty or _differs(before.used_bytes, after.used_bytes) or has_other_count
+
+
+def _differs(before: int, after: int) -> bool:
+    return abs(after - before) > USAGE_TOLERANCE * before
 
 
 def _now() -> float:

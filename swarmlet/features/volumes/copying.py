@@ -1,11 +1,13 @@
 """The rules for any tool that copies data: the free space that it leaves to the services, its passes and progress."""
 
 import asyncio
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
 
 from swarmlet._util import strict_paths
+from swarmlet.features.volumes.core.disks import DiskSpace, Fullness
 from swarmlet.features.volumes.errors import NotEnoughSpace
 from swarmlet.model.quantities import format_size
 from swarmlet.model.volumes import compute_reserve_bytes
@@ -22,16 +24,25 @@ def ignore_progress(_copied_bytes: int, _total_bytes: int) -> None:
     """Discard a progress report."""
 
 
+def read_disk_space(path: Path) -> DiskSpace:
+    """Return the bytes and the inodes of the file system that has a path. Blocks."""
+    usage = shutil.disk_usage(path)
+    status = os.statvfs(path)
+    return DiskSpace(usage.free, usage.total, status.f_favail, status.f_files)
+
+
 def check_space(directory: Path, needed_bytes: int = 0, reserve_count: int = 1) -> None:
-    """Raise `NotEnoughSpace` unless a directory's file system has the needed bytes beyond its reserve. Blocks."""
+    """Raise `NotEnoughSpace` unless a directory's file system has inodes, and bytes beyond its reserve. Blocks."""
     nearest_existing = next(path for path in (directory, *directory.parents) if strict_paths.exists(path))
-    space = shutil.disk_usage(nearest_existing)
-    reserve_bytes = reserve_count * compute_reserve_bytes(space.total)
-    if space.free - needed_bytes < reserve_bytes:
+    space = read_disk_space(nearest_existing)
+    if space.inode_fullness is Fullness.FULL:
+        raise NotEnoughSpace(f"{directory} has inodes for only {space.free_inodes:,} more files: delete some files")
+    reserve_bytes = reserve_count * compute_reserve_bytes(space.capacity_bytes)
+    if space.free_bytes - needed_bytes < reserve_bytes:
         need = f"{format_size(needed_bytes)} are needed, but " if needed_bytes > 0 else ""
         raise NotEnoughSpace(
-            f"{need}{directory} has only {format_size(space.free)} free, of which {format_size(reserve_bytes)} are "
-            "kept for the services: free some space"
+            f"{need}{directory} has only {format_size(space.free_bytes)} free, of which {format_size(reserve_bytes)} "
+            "are kept for the services: free some space"
         )
 
 

@@ -12,7 +12,7 @@ from swarmlet.features.volumes.copying import Progress
 from swarmlet.model.backups import Manifest
 from swarmlet.model.ids import ServiceId, StackName, TaskId, VolumeId
 from swarmlet.model.spec import Mount
-from swarmlet.model.volumes import RestoreSourceKind, VolumeClass, VolumeOperation, VolumeRef
+from swarmlet.model.volumes import RepositoryStall, RestoreSourceKind, VolumeClass, VolumeOperation, VolumeRef
 from swarmlet.node.runtime.interface import ContainerSpec, StagedPath
 
 Restorer = Callable[[VolumeOperation, VolumeRef, Progress], Awaitable[None]]
@@ -102,6 +102,13 @@ class RestoreSources(Protocol):
 
     def register(self, kind: RestoreSourceKind, restorer: Restorer) -> None:
         """Offer a kind of source. Raises `ValueError` if it has a restorer already."""
+
+
+class StallReports(Protocol):
+    """Adds to this node's reports that a backup or a restore waits for its repository."""
+
+    def report_stall(self, volume: VolumeId, stall: RepositoryStall | None) -> None:
+        """Report a volume's stall, or with None its end."""
 
 
 class Sandbox(Protocol):

@@ -2,12 +2,13 @@
 
 import asyncio
 import time
+from collections import defaultdict
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from swarmlet._util.supervision import LoopSupervisor
-from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_until
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
@@ -18,11 +19,13 @@ from swarmlet.features.volumes.core.operations import are_volumes_readable
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.observed import VOLUME_KEY_PREFIX
+from swarmlet.model.volumes import CopyRole, RepositoryStall, VolumeClass
 from swarmlet.node.local_tasks import LocalTaskTable
 
 RETRY_S = 0.5
 
 LISTING_RETRY_S = 10.0
+SPACE_INTERVAL_S = 5.0
 
 
 class _CachedAssignments(NamedTuple):
@@ -75,6 +78,7 @@ class LocalCopies:
         async with self._group:
             self.is_current.set()
             self._group.create_task(self._loops.run(self._retry_listing))
+            self._group.create_task(self._loops.run(self._watch_space))
             await self._loops.run(self._follow_assignments)
 
     async def _follow_assignments(self) -> None:
@@ -84,6 +88,33 @@ class LocalCopies:
                 changed.clear()
                 self.update()
                 await changed.wait()
+
+    async def _watch_space(self) -> None:
+        """Read the free space of each disk for all its copies. That is quick, unlike the measurement of a copy."""
+        while True:
+            await wait_until(self._group_workers_by_disk, self.context.changed)
+            for volume_class, workers in self._group_workers_by_disk().items():
+                with suppress(SwarmletError):  # the copies report a disk that cannot be read
+                    space = await self.context.store.read_disk_space(volume_class)
+                    for worker in workers:
+                        worker.record_space(space)
+            await asyncio.sleep(SPACE_INTERVAL_S)
+
+    def _group_workers_by_disk(self) -> dict[VolumeClass, list[CopyWorker]]:
+        """Return the workers that have data, by its class. A clone is left out, since it may have a disk of its own."""
+        state = self._consensus.replica.state
+        workers_by_class = defaultdict[VolumeClass, list[CopyWorker]](list)
+        for worker in self.workers.values():
+            volume = worker.assignment.volume
+            copy = worker.copy
+            if (
+                volume
+                and copy
+                and copy.role in (CopyRole.PRIMARY, CopyRole.REPLICA)
+                and not state.is_copy(volume.stack)
+            ):
+                workers_by_class[copy.volume_class].append(worker)
+        return workers_by_class
 
     async def _list_copies(self) -> None:
         try:
@@ -131,6 +162,11 @@ class LocalCopies:
         """Make a volume's worker read the disk again, after something else has changed its copy."""
         if worker := self.workers.get(volume):
             worker.refresh()
+
+    def report_stall(self, volume: VolumeId, stall: RepositoryStall | None) -> None:
+        """Tell the cluster that a volume's backup or restore waits for its repository, or no longer does."""
+        if worker := self.workers.get(volume):
+            worker.record_stall(stall)
 
     def problems(self) -> list[str]:
         """Return the problems of this node's copies."""

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from swarmlet.features.backup_records.records import record_of, records_of
 from swarmlet.features.databases.table import has_unlogged_tables
+from swarmlet.features.volumes.core.operations import spares_confirmed_writes
 from swarmlet.features.volumes.snapshots.lifetimes import find_undo_names, is_temporary
 from swarmlet.model.backups import BACKUP_REPOSITORIES, VOLUME_BACKUPS, Backup, VolumeBackups
 from swarmlet.model.databases import identify_image
@@ -158,10 +159,14 @@ def list_failover_losses(inputs: ReconcileInput, failover: VolumeOperation) -> I
         since = find_lost_writes_start(inputs.observed, volume, failover)
         if since is None:
             continue
-        text = (
-            f"Volume {volume.name} fails over from {node_name(state, volume.node)} to {target}. "
-            f"Its writes since {format_time(since, 'second')} are lost."
-        )
+        start = format_time(since, "second")
+        effect = f"Its writes since {start} are lost."
+        if spares_confirmed_writes(state, volume, failover):
+            effect = (
+                "Every write that the ingress has acknowledged is safe. "
+                f"Other writes since {start}, such as those of background work, are lost."
+            )
+        text = f"Volume {volume.name} fails over from {node_name(state, volume.node)} to {target}. {effect}"
         # With the target in the subject, a confirmation holds for this copy only.
         yield Loss(
             kind=LossKind.WRITES,

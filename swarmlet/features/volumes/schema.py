@@ -80,6 +80,8 @@ class VolumeCopyView(ApiModel):
     epoch: int
     used_bytes: int | None = None
     free_bytes: int | None = None
+    free_inodes: int | None = None
+    """Null unless its file system is short of inodes."""
     lag_s: float | None = None
     """For a replica: an upper bound on its age. It may be too high by a third of `max_lag`."""
     is_in_sync: bool | None = None

@@ -8,7 +8,7 @@ from swarmlet.errors import escape_unprintable
 from swarmlet.features.backup_records.problems import describe_unprotected_data, find_problems
 from swarmlet.features.backup_records.records import record_of
 from swarmlet.features.volumes import schema
-from swarmlet.features.volumes.core import health
+from swarmlet.features.volumes.core import disks, health
 from swarmlet.features.volumes.core.health import FaultKind, VolumeFault
 from swarmlet.features.volumes.core.operations import find_origins
 from swarmlet.features.volumes.core.requests import is_prunable
@@ -97,16 +97,31 @@ def volume_problems(snapshot: ClusterSnapshot, principal: Principal) -> list[str
     inputs = snapshot.reconcile_input
     latest_operations = health.find_latest_operations(snapshot.state)
     usage = snapshot.volume_relations.usage
-    problems = list[str]()
+    volumes = []
     for _, stored in sorted(snapshot.state.volumes.items()):
-        volume = stored.value
-        if principal.can_read(volume.stack) and not inputs.state.is_copy(volume.stack):
-            problems += map(str, health.find_faults(inputs, volume, latest_operations.get(volume.id), usage))
-            problems += health.describe_diverged_data(inputs, volume)
-            if volume.is_provisioned and snapshot.is_unaccounted_for(volume.node):
-                problems.append(f"volume {volume.name} is on {snapshot.node_name(volume.node)}, which does not respond")
+        if principal.can_read(stored.value.stack) and not inputs.state.is_copy(stored.value.stack):
+            volumes.append(stored.value)
+
+    problems = _describe_short_disks(snapshot, principal)
+    problems += health.describe_stalls(health.find_stalled_stacks(inputs, volumes), snapshot.now)
+    for volume in volumes:
+        faults = health.find_faults(inputs, volume, latest_operations.get(volume.id), usage)
+        problems += [str(fault) for fault in faults if not fault.node]  # a disk's fault is listed already
+        problems += health.describe_diverged_data(inputs, volume)
+        if volume.is_provisioned and snapshot.is_unaccounted_for(volume.node):
+            problems.append(f"volume {volume.name} is on {snapshot.node_name(volume.node)}, which does not respond")
     problems += describe_unprotected_data(snapshot.state, usage, principal.can_read)
     return list(dict.fromkeys(problems))  # the volumes of a group share their operation
+
+
+def _describe_short_disks(snapshot: ClusterSnapshot, principal: Principal) -> list[str]:
+    """Return a problem for each full or nearly full disk that has a volume which the principal may read."""
+    problems = []
+    for disk in disks.find_short_disks(snapshot.reconcile_input):
+        if any(principal.can_read(volume.stack) for volume in disk.affected):
+            summary = disks.describe_disk(snapshot.state, disk, principal.can_read)
+            problems.append(f"{summary} {disks.advise_on_disk(snapshot.state, disk, principal.can_read)}")
+    return problems
 
 
 def _collect_reports(snapshot: ClusterSnapshot, volume: Volume) -> dict[NodeId, CopyReport]:

@@ -5,6 +5,7 @@ import pytest
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.backups.views import build_stack_view
 from swarmlet.features.deployments.plan.dry_run import plan_change
 from swarmlet.features.diagnosis.core.facts import DiagnosisScope
 from swarmlet.features.diagnosis.core.findings import find_root_causes
@@ -13,8 +14,9 @@ from swarmlet.features.nodes.views import find_nodes
 from swarmlet.features.volumes.commands.transfers import _has_snapshot
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.operations import build_failure, build_success
+from swarmlet.features.volumes.losses import list_failover_losses
 from swarmlet.features.volumes.schema import VolumeView
-from swarmlet.features.volumes.views import volume_problems, volume_views
+from swarmlet.features.volumes.views import operation_view, volume_problems, volume_views
 from swarmlet.model.access import AccessGrant, AccessRole, Principal
 from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.ids import NodeId, StackName
@@ -331,3 +333,60 @@ def test_an_export_s_dry_run_finds_a_point_in_time_by_its_name() -> None:
 
     assert _has_snapshot(view_of(cluster), "point-60")
     assert not _has_snapshot(view_of(cluster), "point-61")
+
+
+@pytest.mark.parametrize("is_in_sync", [True, False])
+def test_a_promotion_says_whether_confirmed_writes_are_safe(is_in_sync: bool) -> None:
+    cluster = deployed(stateful(volume_options={"web_data": VolumeOptions(replicas=2)}))
+    replicas = {"replica_nodes": ("n3",), "synced_replicas": ("n3",) if is_in_sync else ()}
+    assert cluster.commit(cluster.state.volumes["web_data"].build_update(**replicas))
+    report(cluster, "n3", role="replica", synced_at=cluster.now)
+    lose(cluster)
+    inputs = snapshot_of(cluster).reconcile_input
+
+    (loss,) = list_failover_losses(inputs, requests.build_promote(inputs, "web_data", NodeId("n3")).operation)
+
+    assert ("Every write that the ingress has acknowledged is safe. Other writes since" in loss.text) is is_in_sync
+    assert loss.text.endswith("are lost.")
+
+
+@pytest.mark.parametrize(
+    ("copied_bytes", "progress"),
+    [
+        (1 << 20, "copying to btrfs on n2, 1 MiB of 1 GiB"),
+        (1 << 30, "copied 1 GiB to btrfs on n2, now verifying it and writing it to disk"),
+    ],
+)
+def test_a_conversion_says_what_it_does_after_the_last_byte(copied_bytes: int, progress: str) -> None:
+    cluster = running()
+    move = requests.build_move(snapshot_of(cluster).reconcile_input, "web_data").operation
+    conversion = move.model_copy(update={"target": move.source})
+    report(cluster, operation=conversion.id, copied_bytes=copied_bytes, total_bytes=1 << 30)
+
+    assert operation_view(snapshot_of(cluster), conversion).progress == progress
+
+
+def test_a_stalled_backup_names_its_repository() -> None:
+    cluster = running()
+    report(cluster, stall={"repository": "default", "since": cluster.now - 65})
+    snapshot = snapshot_of(cluster)
+
+    cause = "repository default has not responded for 60 s"
+    assert volume_problems(snapshot, ADMIN)[0] == f"Backup {cause}. That holds up the backup of web. Check its server."
+    backups = build_stack_view(snapshot, WEB, [])
+    assert backups.progress == backups.problem == cause
+
+
+def test_a_stalled_restore_names_its_repository_and_the_server_s_words() -> None:
+    cluster = running()
+    inputs = snapshot_of(cluster).reconcile_input
+    restore = requests.build_restore(inputs, [volume(cluster)], RestoreSource(kind="backup"))
+    assert cluster.commit(restore.transaction)
+    stall = {"repository": "default", "since": cluster.now, "cause": "Access Denied\x1b[2J"}
+    report(cluster, operation=restore.operation.id, stall=stall)
+    snapshot = snapshot_of(cluster)
+
+    progress = operation_view(snapshot, restore.operation).progress
+    assert progress.startswith("waiting on n2, since repository default cannot be used (Access Denied")
+    assert "\x1b" not in progress
+    assert "That holds up the restore of web." in volume_problems(snapshot, ADMIN)[0]

@@ -1,17 +1,20 @@
 """The faults of a volume and the progress of its operation, in the words that status, alerts and diagnosis share."""
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from enum import StrEnum
+from typing import NamedTuple
 
 from msgspec import Struct
 
 from swarmlet.errors import escape_unprintable
+from swarmlet.features.volumes.core.disks import FULL_SHARE, NEARLY_FULL_SHARE, DiskSpace, Fullness
 from swarmlet.features.volumes.core.failover import find_automatic_target
 from swarmlet.features.volumes.core.operations import describe_operation
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.gated_volumes import list_promotable_nodes
-from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
-from swarmlet.model.quantities import format_name_list, format_size, format_time
+from swarmlet.model.ids import NO_NODE, NodeId, StackName, VolumeId
+from swarmlet.model.quantities import format_duration, format_name_list, format_size, format_time
 from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
@@ -20,6 +23,7 @@ from swarmlet.model.volumes import (
     CopyRole,
     OperationKind,
     OperationStep,
+    RepositoryStall,
     Volume,
     VolumeClass,
     VolumeOperation,
@@ -37,13 +41,9 @@ from swarmlet.workloads.controllers.volumes.data_nodes import (
 from swarmlet.workloads.controllers.volumes.provisioning import find_failures
 from swarmlet.workloads.controllers.volumes.waits import has_backup, immovable_reason
 
-NEARLY_FULL_SHARE = 0.1
-NEARLY_FULL_BYTES = 5 << 30
-# A disk is (nearly) full if its free space is below both the share and the size.
-FULL_SHARE = 0.02
-FULL_BYTES = 256 << 20
 LOSS_SHOWN_S = 24 * 3600.0
 """For how long after a failover its lost writes are reported as a fault."""
+STALL_STEP_S = 30.0
 
 
 class FaultKind(StrEnum):
@@ -69,7 +69,10 @@ class VolumeFault(Struct, frozen=True):
     summary: str
     advice: str
     node: NodeId = NO_NODE
-    """The node whose disk is (nearly) full. Empty for other faults, and if the limit is the volume's own size."""
+    """The node whose disk is (nearly) full. Empty for other faults, and if the limit is the volume's own size.
+
+    Such a fault is one of the disk, which `disks` reports once for all its volumes.
+    """
 
     def __str__(self) -> str:
         return f"{self.summary}: {self.advice}"
@@ -181,6 +184,16 @@ def describe_progress(inputs: ReconcileInput, operation: VolumeOperation) -> str
     if operation.converts_database:
         return f"dumping, loading and comparing the database on {target}"
 
+    return _describe_copying(inputs, operation, target)
+
+
+def _describe_copying(inputs: ReconcileInput, operation: VolumeOperation, target: str) -> str:
+    """Describe how far an operation is with copying data to the node named `target`, or what it waits for."""
+    for ref in operation.volumes:
+        report = inputs.observed.copy_report(operation.target, ref.id)
+        if report and report.stall and operation.kind is OperationKind.RESTORE:
+            return f"waiting on {target}, since {describe_stall(report.stall, inputs.now)}"
+
     copied_bytes, total_bytes = count_copied_bytes(inputs, operation)
     amount = ""
     if copied_bytes:
@@ -189,8 +202,53 @@ def describe_progress(inputs: ReconcileInput, operation: VolumeOperation) -> str
             amount += f" of {format_size(total_bytes)}"
     if operation.kind is OperationKind.SNAPSHOT:
         return f"taking a snapshot on {target}{amount}"
-    activity = "copying the last changes" if operation.step is OperationStep.FINALIZING else "copying"
-    return f"{activity} to {target}{amount}"
+    destination = f"btrfs on {target}" if operation.converts_to_btrfs else target
+    if operation.step is OperationStep.FINALIZING:
+        return f"copying the last changes to {destination}{amount}"
+    if operation.kind is OperationKind.MOVE and 0 < total_bytes <= copied_bytes:
+        return f"copied {format_size(total_bytes)} to {destination}, now verifying it and writing it to disk"
+    return f"copying to {destination}{amount}"
+
+
+class StalledStack(NamedTuple):
+    """A stack whose backup or restore waits for a repository."""
+
+    stack: StackName
+    activity: str
+    """`backup` or `restore`."""
+    stall: RepositoryStall
+
+
+def find_stalled_stacks(inputs: ReconcileInput, volumes: Iterable[Volume]) -> list[StalledStack]:
+    """Return the waits of some volumes' backups and restores for their repositories, the longest first."""
+    stalled_stacks = []
+    for volume in volumes:
+        operation = inputs.state.operation_of(volume)
+        restore = operation if operation and operation.kind is OperationKind.RESTORE else None
+        report = live_report(inputs, restore.target if restore else volume.node, volume)
+        if report and report.stall:
+            stalled_stacks.append(StalledStack(volume.stack, "restore" if restore else "backup", report.stall))
+    return sorted(stalled_stacks, key=lambda stalled: stalled.stall.since)
+
+
+def describe_stall(stall: RepositoryStall, now: float) -> str:
+    """Say since when a repository fails, as in `repository default has not responded for 45 s`."""
+    # A time that changed every second would be a new line of progress each time.
+    duration_s = max(1, (now - stall.since) // STALL_STEP_S) * STALL_STEP_S
+    if stall.cause:
+        return f"repository {stall.repository} cannot be used ({escape_unprintable(stall.cause)})"
+    return f"repository {stall.repository} has not responded for {format_duration(duration_s)}"
+
+
+def describe_stalls(stalled_stacks: Iterable[StalledStack], now: float) -> Iterator[str]:
+    """Yield one problem for each stalled repository, with the backups and restores that wait for it."""
+    stalled_by_repository = defaultdict[str, list[StalledStack]](list)
+    for stalled in stalled_stacks:
+        stalled_by_repository[stalled.stall.repository].append(stalled)
+    for repository_stacks in stalled_by_repository.values():
+        waits = sorted({f"the {stalled.activity} of {stalled.stack}" for stalled in repository_stacks})
+        cause = describe_stall(repository_stacks[0].stall, now)
+        yield f"Backup {cause}. That holds up {format_name_list(waits)}. Check its server."
 
 
 def find_drain_obstacle(inputs: ReconcileInput, usage: VolumeUsage, volume: Volume) -> str:
@@ -289,35 +347,16 @@ def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault
 
     for node in (volume.node, *volume.replica_nodes):
         report = live_report(inputs, node, volume)
-        if report is None or report.free_bytes is None or not report.capacity_bytes:
-            continue
-        free_bytes = report.free_bytes
-        capacity_bytes = report.capacity_bytes
-        if free_bytes < min(NEARLY_FULL_SHARE * capacity_bytes, NEARLY_FULL_BYTES):
+        space = DiskSpace.from_report(report) if report else None
+        if report and space and space.fullness is not Fullness.ROOMY:
             # Only the primary's disk is reported as full, since the services write to that disk alone.
-            is_full = node == volume.node and free_bytes < min(FULL_SHARE * capacity_bytes, FULL_BYTES)
+            is_full = node == volume.node and space.fullness is Fullness.FULL
             yield VolumeFault(
                 FaultKind.DISK_FULL if is_full else FaultKind.DISK_NEARLY_FULL,
-                f"the disk of volume {volume.name} on {node_name(inputs.state, node)} has only "
-                f"{format_size(free_bytes)} of {format_size(capacity_bytes)} free",
-                _advise_on_space(inputs, volume, node, has_snapshots=bool(report.snapshots)),
+                f"the disk of volume {volume.name} on {node_name(inputs.state, node)} has {space.describe_rest()}",
+                "'swarmlet status' shows what fills it",
                 node,
             )
-
-
-def _advise_on_space(inputs: ReconcileInput, volume: Volume, node: NodeId, *, has_snapshots: bool) -> str:
-    """Return the ways to make room for a volume's copy, leaving out those that cannot apply to it."""
-    # Unused images are already removed automatically from a disk as full as this, so pruning them is no remedy.
-    remedies = []
-    if has_snapshots:
-        remedies.append("remove snapshots ('swarmlet volume ls --snapshots')")
-    if node == volume.node and len(inputs.state.nodes) > 1:
-        remedies.append(f"run 'swarmlet volume move {volume.name}'")
-    if volume.volume_class is VolumeClass.BTRFS:
-        remedies.append("enlarge the btrfs file system (volumes.pool_size)")
-    else:
-        remedies.append("delete other files on that disk ('swarmlet image ls' lists the tagged images, which stay)")
-    return ", or ".join(remedies)
 
 
 def _check_replicas(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault]:

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec import Struct
 
 from swarmlet.model.backups import VOLUME_BACKUPS
+from swarmlet.model.gated_volumes import is_gated
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
 from swarmlet.model.state import ClusterState
@@ -191,6 +192,12 @@ def find_set_operations(state: ClusterState, set_id: str) -> list[VolumeOperatio
 def are_volumes_readable(state: ClusterState) -> bool:
     """Return whether this release understands all volumes and operations. If not, it must not act on any."""
     return not any(key.startswith((VOLUMES, VOLUME_OPERATIONS)) for key in state.unreadable)
+
+
+def spares_confirmed_writes(state: ClusterState, volume: Volume, failover: VolumeOperation) -> bool:
+    """Return whether a failover promotes a replica that has every write which the ingress has acknowledged."""
+    is_in_sync = is_gated(state, volume) and failover.target in volume.synced_replicas
+    return is_in_sync and volume.name not in failover.adopted
 
 
 def class_after(operation: VolumeOperation, volume: Volume) -> VolumeClass:

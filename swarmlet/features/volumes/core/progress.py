@@ -17,9 +17,10 @@ from swarmlet.features.volumes.core.operations import (
     build_step,
     build_success,
     find_set_operations,
+    spares_confirmed_writes,
     volumes_of,
 )
-from swarmlet.model.gated_volumes import has_only_routes, is_gated, list_promotable_nodes
+from swarmlet.model.gated_volumes import has_only_routes, list_promotable_nodes
 from swarmlet.model.ids import NodeId, stack_of
 from swarmlet.model.objects import NODES, Task
 from swarmlet.model.snapshot_names import SnapshotKind, find_snapshot_kind
@@ -272,8 +273,7 @@ class _Progress:
             since = min(report.synced_at, fenced_at) - CLOCK_SLACK_S
         else:
             since = fenced_at - age_s
-        is_in_sync = is_gated(self._state, volume) and self._operation.target in volume.synced_replicas
-        spares_writes = is_in_sync and adopted_epoch is None
+        spares_writes = spares_confirmed_writes(self._state, volume, self._operation)
         return DataLoss(since=since, until=fenced_at, former_node=volume.node, spares_confirmed_writes=spares_writes)
 
     def _is_fenced(self, *, is_forced: bool) -> bool:

@@ -110,9 +110,6 @@ class SnapshotCollector:
         copy = worker.copy
         if copy is None or copy.role is CopyRole.MISSING:
             return
-        if copy.snapshots or copy.volume_class is VolumeClass.BTRFS:
-            free_bytes, capacity_bytes = await self._store.read_space(copy.volume_class)
-            worker.record_space(free_bytes, capacity_bytes)
 
         idle_s = self._measure_idle_times(copy, worker.assignment.operation)
         for name in self._select_expired(copy, volume, idle_s):

@@ -12,6 +12,7 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import SnapshotCost
 from swarmlet.features.volumes.confinement.space import CopySpace
+from swarmlet.features.volumes.core.disks import Fullness
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.snapshots.lifetimes import (
     SnapshotSet,
@@ -130,6 +131,10 @@ class SnapshotSpace:
                 room_bytes += await self._stack_copies.measure_room(refs[0].id, VolumeClass.LOCAL)
                 room_bytes += await self._measure(await self._list_sets_for_room(refs, forecast))
             has_room &= room_bytes >= forecast.copy_bytes
+            space = await self._store.read_disk_space(VolumeClass.LOCAL)
+            if space.inode_fullness is Fullness.FULL:  # the free bytes can take no new file
+                room_bytes = 0
+                has_room = False
         return SnapshotCost(
             size_bytes=forecast.size_bytes,
             copy_bytes=forecast.copy_bytes,

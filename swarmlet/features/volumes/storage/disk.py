@@ -156,6 +156,10 @@ class Disk:
         """Return the bytes that a tree takes on disk. This visits every file."""
         return int(await self.helper.run("measure", timeout_s=timeout_s, tree=self.locate(volume, tree)))
 
+    async def count_files(self, volume: VolumeId, tree: Tree) -> int:
+        """Return the inodes that a tree takes. This visits every file."""
+        return int(await self.helper.run("count-files", timeout_s=JOB_TIMEOUT_S, tree=self.locate(volume, tree)))
+
     async def is_empty(self, volume: VolumeId, tree: Tree) -> bool:
         """Return whether a tree has no file or directory."""
         return await self.helper.run("is-empty", tree=self.locate(volume, tree)) == "true"

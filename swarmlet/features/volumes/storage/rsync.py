@@ -96,12 +96,15 @@ async def _run_pass(
         nonlocal copied_bytes
         copied_bytes += size_bytes
         is_total_known = offer.total_bytes != 0
-        # A known total grows if more is copied than was measured.
-        progress(copied_bytes, max(offer.total_bytes, copied_bytes) if is_total_known else 0)
+        # A known total stays ahead if more is copied than was measured, since reaching it means that all is copied.
+        progress(copied_bytes, max(offer.total_bytes, copied_bytes + 1) if is_total_known else 0)
 
     # Try a quick run first. The thorough run follows only if a final pass ends with different digests.
     for is_thorough in (False, True):
         await run_rsync(link, helper, tree, count, is_sender, is_thorough=is_thorough)
+        if offer.total_bytes:
+            total_bytes = max(offer.total_bytes, copied_bytes)
+            progress(total_bytes, total_bytes)
         # In a pass that is not final, this only caches file hashes and flushes data, which shortens the final pass.
         digest_job = read_digest(helper, tree, is_final=offer.is_final, syncs=not is_sender)
         own_digest = Digest(value=await link.keep_alive(digest_job))

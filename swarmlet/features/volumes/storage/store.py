@@ -16,7 +16,6 @@ Transfers take an accepted `Channel`. Either side may be the RPC handler; the ot
 
 import asyncio
 import json
-import shutil
 import time
 from collections import defaultdict
 from collections.abc import (
@@ -38,7 +37,8 @@ from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from swarmlet._util.channel import Channel
-from swarmlet.features.volumes.copying import Progress, ignore_progress, watch_space
+from swarmlet.features.volumes.copying import Progress, ignore_progress, read_disk_space, watch_space
+from swarmlet.features.volumes.core.disks import DiskSpace, Fullness
 from swarmlet.features.volumes.errors import CopyMismatch, CopyMissing, StorageError
 from swarmlet.features.volumes.interfaces import SnapshotDetails
 from swarmlet.features.volumes.storage import archive
@@ -67,9 +67,10 @@ class Usage:
     """The size of a copy without its snapshots, and the space of its file system."""
 
     used_bytes: int
-    free_bytes: int
-    capacity_bytes: int
     is_empty: bool
+    space: DiskSpace
+    file_count: int | None
+    """Counted only while the file system is short of inodes."""
 
 
 class StackCopies(Protocol):
@@ -148,12 +149,12 @@ class VolumeStore:
                 path = await self._disk.require_files(volume, tree)
                 used_bytes = await self._disk.measure(volume, tree)
                 is_empty = tree.kind is not TreeKind.INCOMING and await self._disk.is_empty(volume, tree)
-        else:
-            path = self.directory
-            used_bytes = 0
-            is_empty = False  # the data is absent, so nothing is known about it
-        space = await self._disk.call(shutil.disk_usage, path)
-        return Usage(used_bytes, space.free, space.total, is_empty)
+                space = await self._disk.call(read_disk_space, path)
+                lacks_inodes = space.inode_fullness is not Fullness.ROOMY
+                file_count = await self._disk.count_files(volume, tree) if lacks_inodes else None
+            return Usage(used_bytes, is_empty, space, file_count)
+        # The data is absent, so it is not known to be empty.
+        return Usage(0, False, await self._disk.call(read_disk_space, self.directory), None)
 
     async def is_empty(self, ref: VolumeRef) -> bool:
         """Return whether this node has the volume's data of that epoch, and it has no file or directory."""
@@ -166,9 +167,14 @@ class VolumeStore:
 
     async def read_space(self, volume_class: VolumeClass) -> tuple[int, int]:
         """Return the free bytes and the capacity of the disk for a class of volumes."""
-        directory = self._disk.directory_for(is_btrfs=volume_class is VolumeClass.BTRFS)
-        space = await self._disk.call(shutil.disk_usage, directory)
-        return space.free, space.total
+        space = await self.read_disk_space(volume_class)
+        return space.free_bytes, space.capacity_bytes
+
+    async def read_disk_space(self, volume_class: VolumeClass) -> DiskSpace:
+        """Return the bytes and the inodes of the disk for a class of volumes."""
+        return await self._disk.call(
+            read_disk_space, self._disk.directory_for(is_btrfs=volume_class is VolumeClass.BTRFS)
+        )
 
     async def is_pool_on_same_disk(self) -> bool:
         """Return whether btrfs and plain volumes take their space from one file system."""

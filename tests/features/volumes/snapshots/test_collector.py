@@ -1,17 +1,21 @@
 """The deletion of snapshots, with a real node, workers and store."""
 
 import asyncio
+import os
 import shutil
 from collections.abc import AsyncIterator
+from math import inf
 from pathlib import Path
 from typing import NamedTuple, cast
 
 import pytest
 
 from swarmlet._util.channel import run_with_background
+from swarmlet.features.volumes import copy_worker, local_copies
 from swarmlet.features.volumes.actions import ActionRunner
 from swarmlet.features.volumes.confinement.reports import LimitReports
 from swarmlet.features.volumes.confinement.space import CopySpace
+from swarmlet.features.volumes.errors import NotEnoughSpace
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
 from swarmlet.features.volumes.snapshots import collector, lifetimes
@@ -106,3 +110,48 @@ async def test_a_full_disk_loses_undone_data_but_not_that_of_a_person_s_restore(
     await SnapshotSpace(node.consensus, copies, stack_copies).relieve(LOCAL)
 
     assert await host.list_names() == ["before-epoch-2"]
+
+
+async def test_a_disk_s_space_and_inodes_are_reported_without_waiting_for_the_next_walk(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_copies, "SPACE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(copy_worker, "MEASURE_INTERVAL_S", 3600.0)
+    monkeypatch.setattr(copy_worker, "URGENT_MEASURE_SHARE", inf)
+    _, store, copies = host
+    ((await store.mount_path(FIRST)) / "rows").touch()
+    blocks, inodes = 1000 * 1000, 1000
+    free = {"blocks": 900_000, "inodes": 900}
+
+    def statvfs(_path: object) -> os.statvfs_result:
+        counts = (blocks, free["blocks"], free["blocks"], inodes, free["inodes"], free["inodes"])
+        return os.statvfs_result((4096, 4096, *counts, 0, 255))
+
+    async def wait_for_report(**fields: int | None) -> None:
+        def is_reported() -> bool:
+            report = copies.workers[ID].report if ID in copies.workers else None
+            return report is not None and report.model_dump(include=set(fields)) == fields
+
+        await until(is_reported)
+
+    async def fill_and_free() -> None:
+        await wait_for_report(free_bytes=900_000 * 4096, free_inodes=None, is_empty=False)
+        free["blocks"] = 0
+        await wait_for_report(free_bytes=0)
+        free.update(blocks=800_000, inodes=0)
+        await wait_for_report(free_bytes=800_000 * 4096, free_inodes=0, file_count=2)
+        with pytest.raises(NotEnoughSpace, match="inodes for only 0 more files"):
+            await store.require_space(ID, LOCAL, 0)
+        stack_copies = CopySpace(
+            host.node.consensus,
+            store,
+            FakeRuntime(node_id=host.node.id),
+            LocalTaskTable(),
+            LimitReports(lambda _: None),
+        )
+        assert not (await SnapshotSpace(host.node.consensus, copies, stack_copies).estimate([FIRST])).has_room
+        free["inodes"] = 900
+        await wait_for_report(free_inodes=None)
+
+    monkeypatch.setattr(os, "statvfs", statvfs)
+    await asyncio.wait_for(run_with_background(fill_and_free(), copies.run()), 30)

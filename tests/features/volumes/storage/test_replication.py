@@ -181,12 +181,12 @@ async def test_the_pool_is_mounted_after_a_reboot_grows_and_stays_allocated(stor
     pool, image = store.directory / "btrfs.pool", store.directory / "btrfs.img"
     unmount(pool)
     assert (await copy_of(store)).role is CopyRole.PRIMARY
-    capacity_bytes = (await store.measure(ID)).capacity_bytes
+    capacity_bytes = (await store.measure(ID)).space.capacity_bytes
 
     larger = VolumeStore(store.directory, pool_size_bytes=320 * MIB)
 
     assert await larger.mount_path(FIRST) == path and (path / "rows").read_bytes() == b"monday"
-    assert (await larger.measure(ID)).capacity_bytes == capacity_bytes + 64 * MIB
+    assert (await larger.measure(ID)).space.capacity_bytes == capacity_bytes + 64 * MIB
     await larger.close()
     run("fstrim", pool, check=False)
     assert image.stat().st_blocks * 512 >= 320 * MIB

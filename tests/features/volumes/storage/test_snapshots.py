@@ -106,7 +106,7 @@ async def test_a_snapshot_that_would_not_fit_is_refused_before_it_writes(tmp_pat
         with pytest.raises(NotEnoughSpace, match="are kept for the services"):
             await store.take_snapshots([FIRST], NIGHTLY)
 
-        assert (await store.measure(ID)).free_bytes > 55 * MIB
+        assert (await store.measure(ID)).space.free_bytes > 55 * MIB
         with pytest.raises(CopyMissing):
             await store.describe_snapshot(ID, NIGHTLY.name)
     finally:

@@ -140,10 +140,18 @@ def _enter_tree(directory: Path, tree: str, *, is_writable: bool) -> None:
 
 def _measure(directory: Path, tree: str) -> str:
     """Return the bytes that a tree takes on disk."""
-    data = _resolve_data(directory, tree)
+    return _run_du("--block-size=1", _resolve_data(directory, tree))
+
+
+def _count_files(directory: Path, tree: str) -> str:
+    """Return the inodes that a tree takes."""
+    return _run_du("--inodes", _resolve_data(directory, tree))
+
+
+def _run_du(unit_option: str, data: Path) -> str:
     # The exit status of du is ignored, because it fails if a running program deletes a file meanwhile.
-    output = run("sh", "-c", 'du -sB1 "$0" 2>/dev/null || true', data)  # $0 is `data`
-    return output.split()[0]  # the output is "BYTES PATH"
+    output = run("sh", "-c", 'du -s "$0" "$1" 2>/dev/null || true', unit_option, data)
+    return output.split()[0]  # the output is "AMOUNT PATH"
 
 
 def _is_empty(directory: Path, tree: str) -> str:
@@ -557,6 +565,7 @@ SHORTCUTS: dict[str, Callable[..., bool]] = {
 
 OPERATIONS: dict[str, Callable[..., str | None]] = {
     "measure": _measure,
+    "count-files": _count_files,
     "is-empty": _is_empty,
     "measure-unshared": _measure_unshared,
     "estimate-mirror": _estimate_mirror,
