@@ -9,7 +9,7 @@ import sys
 import tarfile
 from base64 import urlsafe_b64decode
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -19,7 +19,7 @@ from lab.cluster import cluster, eventually
 from swarmlet.errors import SwarmletError
 from swarmlet.features.backup_records import schedules
 from swarmlet.features.backup_records.records import records_of, repositories_of
-from swarmlet.features.backups import upkeep
+from swarmlet.features.backups import stalls, upkeep
 from swarmlet.features.backups.calls import GRANT_RPC, GrantRequest
 from swarmlet.features.backups.core import space
 from swarmlet.features.backups.core.access import derive_password, volume_path
@@ -27,10 +27,12 @@ from swarmlet.features.backups.repositories import RECORD_TAG
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.interfaces import VolumeFiles
+from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.backups import REPOSITORIES_DIR, Backup, BackupPolicy, VolumeBackups
 from swarmlet.model.volumes import CopyRole, RestoreSource, RestoreSourceKind, VolumeOptions
 from swarmlet.workloads.controllers.volumes.data_nodes import is_lost
 from tests.e2e.test_volume_operations import NAME, STACK, Trio, archive_of, replicate, three_agents, until
+from tests.features.volumes.test_views import ADMIN
 from tests.features.volumes.trees import write_tree
 
 pytestmark = pytest.mark.cluster
@@ -432,3 +434,66 @@ def test_the_state_of_a_cluster_without_volumes_is_saved_once_there_is_a_destina
 
         eventually("it is saved", lambda: agent.get("/v1/backup-repositories")["items"][0]["state_saved_at"], 180)
         assert list(tmp_path.glob("cluster/snapshots/*"))
+
+
+class Valve:
+    """A TCP proxy in front of a server, which a test can make hang."""
+
+    def __init__(self, server_port: int) -> None:
+        self.is_open = asyncio.Event()
+        self.is_open.set()
+        self._server_port = server_port
+
+    async def relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        server_reader, server_writer = await asyncio.open_connection("127.0.0.1", self._server_port)
+        await asyncio.gather(self._copy(reader, server_writer), self._copy(server_reader, writer))
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError, RuntimeError), closing(writer):
+            while chunk := await reader.read(1 << 16):
+                await self.is_open.wait()
+                writer.write(chunk)
+                await writer.drain()
+
+
+@pytest.mark.full
+async def test_a_repository_that_hangs_or_refuses_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", backup_servers.ACCESS_KEY)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", backup_servers.SECRET_KEY)
+    monkeypatch.setattr(stalls, "PROBE_INTERVAL_S", 2.0)
+    monkeypatch.setattr(stalls, "PROBE_TIMEOUT_S", 6.0)
+    silence = "repository default has not responded for"
+
+    async def run_while_hanging(activity: str, *argv: str) -> None:
+        valve.is_open.clear()
+        async with asyncio.timeout(180), asyncio.TaskGroup() as group:
+            command = group.create_task(cli(trio, *argv))
+            while f"That holds up the {activity} of {STACK}" not in read_status(trio):  # noqa: ASYNC110
+                await asyncio.sleep(0.5)
+            assert silence in await cli(trio, "backup", "ls", "--all-stacks")
+            valve.is_open.set()
+        assert silence in command.result() and silence not in read_status(trio)
+
+    with ExitStack() as servers:
+        bucket = await asyncio.to_thread(servers.enter_context, backup_servers.s3_server(tmp_path))
+        server_port = int(bucket.rpartition(":")[2].partition("/")[0])
+        valve = Valve(server_port)
+        proxy = await asyncio.start_server(valve.relay, "127.0.0.1", 0)
+        servers.callback(proxy.close)
+        url = bucket.replace(str(server_port), str(proxy.sockets[0].getsockname()[1]))
+        async with three_agents(tmp_path) as trio:
+            await import_rows(trio, b"monday")
+            await cli(trio, "backup", "repository", "set", "default", url)
+            restore = ("restore", "--volume", NAME, "--from=latest", "--yes")
+
+            await run_while_hanging("backup", "backup", "--volume", NAME)
+            await run_while_hanging("restore", *restore)
+
+            proxy.close()
+            async with asyncio.timeout(180):
+                assert "connection refused" in await cli(trio, "backup", "--volume", NAME, fails=True)
+                assert "connection refused" in await cli(trio, *restore, "--again", fails=True)
+
+
+def read_status(trio: Trio) -> str:
+    return " ".join(volume_problems(trio.agents[2].context.take_snapshot(), ADMIN))

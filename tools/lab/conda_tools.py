@@ -38,6 +38,7 @@ VERSIONS = {
     "python3.14": "3.14.8",
     "rclone": "1.73.3",
     "redis-server": "8.8.0",
+    "restic": "0.18.1",
     "runc": "1.4.1",
     "syft": "1.44.0",
     "traefik": "3.7.1",

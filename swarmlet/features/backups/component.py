@@ -27,7 +27,7 @@ from swarmlet.features.images.services import ImageServices
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
 from swarmlet.features.volumes.copying import Progress
-from swarmlet.features.volumes.interfaces import ContainerLimits, HostPaths, RestoreSources, VolumeFiles
+from swarmlet.features.volumes.interfaces import ContainerLimits, HostPaths, RestoreSources, StallReports, VolumeFiles
 from swarmlet.model.backups import REPOSITORIES_DIR
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import RestoreSourceKind, VolumeOperation, VolumeRef
@@ -169,7 +169,13 @@ class BackupsComponent(AgentComponent):
 
         cluster = self._cluster
         return BackupWorker(
-            cluster.consensus, cluster.network, self._agent.outbound, self._volume_files, self._containers
+            cluster.consensus,
+            cluster.network,
+            self._agent.outbound,
+            self._volume_files,
+            self._containers,
+            self._agent.get(StallReports),
+            cluster.clocks.now,
         )
 
     @cached_property

@@ -4,6 +4,8 @@
 - A snapshot is a backup only once it has the tag `complete`. restic also saves a snapshot of a cut-off standard input,
   or of a directory with unreadable files, so the tag is added after everything has succeeded.
 - A restic that is stopped early gets the time to remove its lock, which would keep other hosts from the repository.
+- Since 0.17, restic retries even a wrong key for 15 minutes. So until a repository has served one command, restic is
+  stopped as soon as a request has failed twice. Later it may retry, which lets a long transfer survive an outage.
 - Another node controls the files of a repository that it stores, so restic reads those without root and with bounded
   memory.
 - restic reaches an S3 server through the outbound guard, and ssh gets an SFTP server's checked address, not its name.
@@ -13,6 +15,7 @@
 import asyncio
 import json
 import os
+import re
 import shutil
 import socket
 import tempfile
@@ -55,8 +58,12 @@ UNLOCK_TIMEOUT_S = 10.0
 INIT_GRACE_S = 10.0
 """How long a cancelled `restic init` may go on."""
 LEFTOVER_KEY = "repository already contains keys"
-RETRY_NOTICE = "returned error, retrying after"
+RETRY_NOTICE = re.compile(r"(?P<request>.*) returned error, retrying after \S+ (?P<cause>.*)")
+OPENING_COMMANDS = ("list", "snapshots", "init")
+"""The short commands with which the work on a repository begins."""
 MISSING_REPOSITORY = "Is there a repository at the following location?"
+ABSENCE = re.compile(r"(?i)(key|bucket|file|repository|config/>) (does not exist|not found)|no such file")
+"""The causes that mean that the storage has responded, and has no repository."""
 WRONG_PASSWORD = "wrong password or no key found"  # nosec B105 # restic's error
 DAMAGED_FILE = "invalid data returned"
 """restic's error for a file whose content does not match its name."""
@@ -80,6 +87,11 @@ class _InputClosed(Exception):
 class RepositoryNotFound(BackupFailed):
     """restic has found no repository. It reports the same error if it cannot reach the storage."""
 
+    @property
+    def is_certain(self) -> bool:
+        """Whether the storage itself has said so."""
+        return ABSENCE.search(str(self)) is not None
+
 
 class WrongPassword(BackupFailed):
     """The password opens none of the repository's keys."""
@@ -92,6 +104,34 @@ class RepositoryLocked(BackupFailed):
 class _Lock(NamedTuple):
     host: str
     is_exclusive: bool
+
+
+class _ErrorOutput:
+    """The end of what a restic has printed on its standard error."""
+
+    def __init__(self) -> None:
+        self._content = b""
+
+    def add(self, chunk: bytes) -> None:
+        """Append the next chunk."""
+        self._content = (self._content + chunk)[-ERROR_BYTES_MAX:]
+
+    def describe(self) -> str:
+        """Return the output without the notices about retries, unless restic has printed nothing else."""
+        lines = self._content.decode(errors="replace").splitlines()
+        final_lines = [line for line in lines if not RETRY_NOTICE.match(line)] or lines
+        return " ".join(final_lines).strip()
+
+    def find_refusal(self) -> str:
+        """Return the error of the last request that has failed more than once, or an empty string."""
+        *complete_lines, _rest = self._content.decode(errors="replace").split("\n")
+        failed_requests = set[str]()
+        refusal = ""
+        for notice in filter(None, map(RETRY_NOTICE.match, complete_lines)):
+            if notice["request"] in failed_requests:
+                refusal = notice["cause"]
+            failed_requests.add(notice["request"])
+        return refusal
 
 
 class Snapshot(NamedTuple):
@@ -143,6 +183,8 @@ class Restic:
         self._guard = guard
         self._host_key_alias = host_key_alias
         self._find_other_password: PasswordFinder | None = None
+        self._has_been_served = False
+        """Whether a command has succeeded."""
 
     def fall_back_to(self, find_password: PasswordFinder) -> None:
         """Continue with another password if the repository rejects the present one.
@@ -155,9 +197,22 @@ class Restic:
         """Check the credentials and the password without writing, and return whether there is a repository."""
         try:
             await self._list_locks()
-        except RepositoryNotFound:
+        except RepositoryNotFound as error:
+            if not error.is_certain:
+                raise
             return False
         return True
+
+    async def probe(self) -> None:
+        """Return once the storage has responded, whatever it holds. This may run beside another command."""
+        try:
+            async with self._start(("list", "locks", "--no-lock"), QUICK_TIMEOUT_S, is_probe=True) as (process, _):
+                await _read_bounded(process.stdout, ERROR_BYTES_MAX)
+        except WrongPassword:
+            pass
+        except RepositoryNotFound as error:
+            if not error.is_certain:
+                raise
 
     async def ensure_exists(self) -> list[str]:
         """Check the credentials and the password, or create the repository if it is new. Return its locks."""
@@ -438,7 +493,12 @@ class Restic:
 
     @asynccontextmanager
     async def _start(
-        self, arguments: Sequence[str], timeout_s: float, variables: Mapping[str, str] | None = None
+        self,
+        arguments: Sequence[str],
+        timeout_s: float,
+        variables: Mapping[str, str] | None = None,
+        *,
+        is_probe: bool = False,
     ) -> AsyncIterator[tuple[ChildProcess, asyncio.Timeout]]:
         """Start restic, and check its exit status when the block ends. If the block fails, restic is stopped."""
         command = f"restic {arguments[0]}"
@@ -448,28 +508,44 @@ class Restic:
         self._take_ssh_errors()  # discard the log of an earlier command
         argv = (*self._build_sandbox_prefix(), "restic", *self._options(), *arguments)
         environment = {"PATH": os.environ.get("PATH", os.defpath), **self.environment, **(variables or {})}
+        may_retry = not is_probe and (self._has_been_served or arguments[0] not in OPENING_COMMANDS)
+        errors = _ErrorOutput()
+        deadline = asyncio.timeout(timeout_s)
+
+        async def read_errors(stream: asyncio.StreamReader) -> None:
+            while chunk := await stream.read(CHUNK_BYTES):
+                errors.add(chunk)
+                if not may_retry and errors.find_refusal() and not deadline.expired():
+                    deadline.reschedule(asyncio.get_running_loop().time())
+
         async with start_child(argv, env=environment, stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
-            stderr_reader = asyncio.create_task(_read_bounded(process.stderr, ERROR_BYTES_MAX))
             unlocking = nullcontext() if "--no-lock" in arguments else self.unlock_on_error(process.interrupt)
             try:
-                async with unlocking, asyncio.timeout(timeout_s) as deadline:
-                    yield process, deadline
-                    if status := await process.wait():
-                        raise self._build_failure(command, status, await stderr_reader)
+                async with unlocking, deadline:
+                    error_reader = asyncio.create_task(read_errors(process.stderr))
+                    try:
+                        yield process, deadline
+                        if status := await process.wait():
+                            await error_reader
+                            raise self._build_failure(command, errors.describe() or f"exit status {status}")
+                    finally:
+                        error_reader.cancel()
             except TimeoutError:
-                raise BackupFailed(f"{command} made no progress for {timeout_s:g} s") from None
-            finally:
-                stderr_reader.cancel()
+                refusal = errors.find_refusal()
+                if refusal and not may_retry:
+                    raise self._build_failure(command, refusal, is_opening=True) from None
+                cause = f"; its last error was: {escape_unprintable(self._redact(refusal))}" if refusal else ""
+                raise BackupFailed(f"{command} made no progress for {timeout_s:g} s{cause}") from None
+        self._has_been_served = True
 
-    def _build_failure(self, command: str, status: int, error_output: bytes) -> BackupFailed:
+    def _build_failure(self, command: str, message: str, *, is_opening: bool = False) -> BackupFailed:
         """Build the error for a restic that has failed, without credentials."""
-        lines = (self._take_ssh_errors() + error_output).decode(errors="replace").splitlines()
-        # Omit restic's notices about its retries, unless it has printed nothing else.
-        final_lines = [line for line in lines if RETRY_NOTICE not in line] or lines
-        words = " ".join(final_lines).split()
-        cause = self._add_connection_failure(" ".join(words) or f"exit status {status}")
+        ssh_errors = self._take_ssh_errors().decode(errors="replace")
+        # restic asks its question after any error in opening a repository, and then repeats the URL.
+        message, question, _url = message.partition(MISSING_REPOSITORY)
+        cause = self._add_connection_failure(" ".join(f"{ssh_errors} {message}".split()))
         error_class = BackupFailed
-        if MISSING_REPOSITORY in cause:
+        if question or (is_opening and ABSENCE.search(cause)):
             error_class = RepositoryNotFound
         elif WRONG_PASSWORD in cause:
             error_class = WrongPassword

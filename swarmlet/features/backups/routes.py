@@ -85,6 +85,7 @@ REPOSITORIES_MAX = 16
 PASSWORD_CHARACTERS_MIN = 32
 """The main password must resist offline guessing, since worker nodes receive passwords that are derived from it."""
 CHECK_TIMEOUT_S = 45.0
+PLAIN_HTTP_ERROR = "server gave HTTP response to HTTPS client"
 URL_FORMS = f"s3:HOST/BUCKET, s3:http://HOST:PORT/BUCKET, sftp://USER@HOST//PATH, /PATH or {NODES_URL}"
 routes = Routes()
 
@@ -342,6 +343,8 @@ async def _check_access(
     except BackupFailed as error:
         remedy = "it has backups already, so pass its --password-file"
         cause = remedy if "wrong password" in str(error) else str(error)
+        if PLAIN_HTTP_ERROR in cause and "://" not in access.url:
+            cause += f". If the server has no TLS, write s3:http://{access.url.removeprefix('s3:')}"
         raise BackupFailed(f"{access.url} cannot be used: {cause}") from None
 
 

@@ -47,6 +47,8 @@ class StackBackupsView(ApiModel):
     obstacle: str
     """Why a request for a backup would be refused now."""
     problem: str
+    progress: str = ""
+    """Why a running backup or restore does not advance: its repository has stalled. `problem` includes it."""
     volumes: list[str]
     """The volumes that its next backup covers."""
     uncovered: list[str]

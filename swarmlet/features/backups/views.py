@@ -1,6 +1,6 @@
 """Describes the backups of stacks and volumes for the API."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.features.backup_records.problems import (
@@ -29,12 +29,14 @@ from swarmlet.features.backup_records.schedules import (
 from swarmlet.features.backups.core.methods import list_restored_together
 from swarmlet.features.backups.core.requests import find_backup_obstacle, find_latest_set
 from swarmlet.features.backups.schema import BackupSetView, StackBackupsView, VolumeBackupsView
+from swarmlet.features.volumes.core.health import describe_stall, find_stalled_stacks
 from swarmlet.features.volumes.schema import RestoreTestView
 from swarmlet.features.volumes.views import build_backup_view
 from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
+from swarmlet.model.volumes import Volume
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 
@@ -50,6 +52,8 @@ def build_stack_view(
     schedule = StackSchedule(stack, volumes, policy)
     own_problems = [problem for problem in problems if problem.stack == stack]
     messages = [problem.message for problem in own_problems]
+    if stall := _describe_stall(snapshot, state.volumes_of_stack(stack)):
+        messages.append(stall)
     if obstacle := find_obstacle(state, schedule):
         messages.append(obstacle)
 
@@ -92,6 +96,7 @@ def build_stack_view(
         repository=policy.repository,
         obstacle=find_backup_obstacle(state, stack, policy.repository, volumes),
         problem="; ".join(messages),
+        progress=stall,
         volumes=[volume.name for volume in volumes],
         uncovered=uncovered,
         sets=sets,
@@ -112,6 +117,9 @@ def build_volume_view(
     stored = state.volumes.get(record.name)
     volume = stored.value if stored and stored.value.stack == record.stack else None
     own_problems = [problem for problem in problems if problem.is_about(record.stack, record.name)]
+    messages = [problem.message for problem in own_problems]
+    if volume and (stall := _describe_stall(snapshot, [volume])):
+        messages.append(stall)
     group_volumes = list_restored_together(state, volume, snapshot.volume_relations.usage) if volume else []
     latest = find_latest(list_stack_records(state, record.stack), record, volume.id if volume else None)
     test = None
@@ -141,10 +149,15 @@ def build_volume_view(
         volume=record.name,
         schedule=stack_view.schedule if is_in_set else "",
         state=stack_view.state if is_in_set else own_state,
-        problem="; ".join(problem.message for problem in own_problems),
+        problem="; ".join(messages),
         backups=[build_backup_view(snapshot, backup) for backup in record.backups],
         last_test=test and RestoreTestView.from_sources(test),
     )
+
+
+def _describe_stall(snapshot: ClusterSnapshot, volumes: Iterable[Volume]) -> str:
+    stalled_stacks = find_stalled_stacks(snapshot.reconcile_input, volumes)
+    return describe_stall(stalled_stacks[0].stall, snapshot.now) if stalled_stacks else ""
 
 
 def _name_absent_holders(snapshot: ClusterSnapshot, backup_set: BackupSet) -> list[str]:

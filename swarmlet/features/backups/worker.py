@@ -7,14 +7,15 @@ as the leader ends it, and starts again if the agent restarts.
 import asyncio
 import hashlib
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import structlog
 
+from swarmlet._util.channel import run_with_background
 from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
@@ -35,10 +36,11 @@ from swarmlet.features.backups.core.results import RunParts, RunResult, find_run
 from swarmlet.features.backups.disk_share import ShareExhausted
 from swarmlet.features.backups.repositories import DUMP_FILE, format_backup_tag, list_backups, open_repository
 from swarmlet.features.backups.restic import LONG_TIMEOUT_S, SHORT_ID_CHARS, Restic, read_summary
+from swarmlet.features.backups.stalls import watch_repository
 from swarmlet.features.volumes.copying import Progress
 from swarmlet.features.volumes.core.requests import require_volume
 from swarmlet.features.volumes.errors import PermanentError
-from swarmlet.features.volumes.interfaces import VolumeFiles
+from swarmlet.features.volumes.interfaces import StallReports, VolumeFiles
 from swarmlet.model.backups import (
     ERROR_CHARACTERS_MAX,
     HOURLY_LEVEL,
@@ -48,7 +50,7 @@ from swarmlet.model.backups import (
     Manifest,
     VolumeBackups,
 )
-from swarmlet.model.ids import NO_NODE, NodeId
+from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
@@ -60,6 +62,7 @@ GRANT_ATTEMPTS = 5
 FAILED_RESTORES_MAX = 64
 LOADED_SIZE_FACTOR = 2
 """A low estimate of a database's size with its indexes and logs, relative to its dump."""
+T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -81,7 +84,11 @@ class BackupWorker:
         outbound: OutboundRules,
         volume_files: VolumeFiles,
         containers: dumps.Containers,
+        stalls: StallReports,
+        clock: Callable[[], float],
     ) -> None:
+        self._stalls = stalls
+        self._clock = clock
         self._consensus = consensus
         self._network = network
         self._volume_files = volume_files
@@ -163,6 +170,11 @@ class BackupWorker:
             restic.fall_back_to(request_password)
             yield RepositorySession(restic, grant)
 
+    async def _watch(self, work: Coroutine[Any, Any, T], restic: Restic, repository: str, volume: VolumeId) -> T:
+        """Run work on a volume's repository, and tell the cluster meanwhile if that stalls."""
+        report = partial(self._stalls.report_stall, volume)
+        return await run_with_background(work, watch_repository(restic, repository, self._clock, report))
+
     # Backups
 
     async def _run_and_report(self, parts: RunParts) -> None:
@@ -197,22 +209,23 @@ class BackupWorker:
                 record = stored.value
                 opened = self._open(record.name, record, run.repository, run.repository_nodes[0])
                 session = await sessions.enter_async_context(opened)
-                snapshot, backup = await self._store_part(session, record.name, run)
+                storing = self._store_part(session, record.name, run)
+                snapshot, backup = await self._watch(storing, session.restic, run.repository, run.volume_id)
                 stored_parts.append((record, run, session.restic, snapshot, backup))
 
             for record, run, restic, snapshot, backup in stored_parts:
-                await restic.mark_complete(snapshot, f"set={backup.set_id}", format_backup_tag(backup))
                 first_node, *other_nodes = run.repository_nodes
-                first_snapshot, listed_ids = await _find_copy(restic, backup, first_node)
+                completion = _complete(restic, snapshot, backup, first_node)
+                first_snapshot, listed_ids = await self._watch(completion, restic, run.repository, run.volume_id)
                 copies = {first_node: first_snapshot}
                 for node in other_nodes:
                     # A backup with fewer copies is better than none.
                     try:
                         async with self._open(record.name, record, run.repository, node) as (target, _):
-                            await target.prepare(is_exclusive=False)
-                            await target.copy_from(restic, first_snapshot)
-                            await target.check()
-                            copies[node], ids_on_node = await _find_copy(target, backup, node)
+                            copying = _copy(restic, first_snapshot, backup, target, node)
+                            copies[node], ids_on_node = await self._watch(
+                                copying, target, run.repository, run.volume_id
+                            )
                             listed_ids |= ids_on_node
                     except SwarmletError as error:
                         copy_errors[record.name] = f"on {node_name(self._state, node)}: {error}"[:ERROR_CHARACTERS_MAX]
@@ -321,11 +334,12 @@ class BackupWorker:
     ) -> None:
         """Restore the copy of a backup that a node stores. Raises `SwarmletError`."""
         snapshot = backup.copies[node]
-        async with self._open(ref.name, record, backup.repository, node) as (restic, grant):
+
+        async def restore(restic: Restic, database: Database | None) -> None:
             try:
                 await restic.is_initialized()
-                if grant.database:
-                    await self._load_dump(restic, snapshot, backup, grant.database, ref, operation.id)
+                if database:
+                    await self._load_dump(restic, snapshot, backup, database, ref, operation.id)
                 else:
                     await self._restore_files(restic, snapshot, backup, ref, operation.id)
             except SwarmletError as error:
@@ -335,6 +349,9 @@ class BackupWorker:
                     raise PermanentError(str(error)) from error
                 self._failed_restores.append((operation.id, node))
                 raise
+
+        async with self._open(ref.name, record, backup.repository, node) as (restic, grant):
+            await self._watch(restore(restic, grant.database), restic, backup.repository, ref.id)
 
         # A test restore also compares the restored files with the original's manifest. A dump is verified as it loads.
         if not grant.database and operation.restore_from and operation.restore_from.is_compared:
@@ -415,6 +432,20 @@ def _find_assignments(runs: Mapping[str, RunParts]) -> dict[tuple[str, bool], Ru
             _, first_run = assigned[0]
             assignments[id_, first_run.method.is_dump] = assigned
     return assignments
+
+
+async def _complete(restic: Restic, snapshot: str, backup: Backup, node: NodeId) -> tuple[str, set[str]]:
+    """Mark a snapshot as a finished backup, and return the result of `_find_copy`."""
+    await restic.mark_complete(snapshot, f"set={backup.set_id}", format_backup_tag(backup))
+    return await _find_copy(restic, backup, node)
+
+
+async def _copy(source: Restic, snapshot: str, backup: Backup, target: Restic, node: NodeId) -> tuple[str, set[str]]:
+    """Copy a backup to the repository on another node, and return the result of `_find_copy`."""
+    await target.prepare(is_exclusive=False)
+    await target.copy_from(source, snapshot)
+    await target.check()
+    return await _find_copy(target, backup, node)
 
 
 async def _find_copy(restic: Restic, backup: Backup, node: NodeId) -> tuple[str, set[str]]:

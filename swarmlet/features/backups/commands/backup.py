@@ -259,7 +259,9 @@ def _wait_until_idle(client: ApiClient, stack: str) -> StackBackupsView:
     # Without a timeout (None), the polling ends only at the `break`.
     for view in poll_until_timeout(partial(client.latest.call, GET_STACK_BACKUPS, stack), None, progress):
         if view.state in ("requested", "running", "testing", "restoring"):
-            progress.update(f"{stack}: {view.state}")
+            progress.update(
+                f"{stack}: {view.state}, but {view.progress}" if view.progress else f"{stack}: {view.state}"
+            )
         elif view.cluster_state == "saving":
             progress.update(f"{stack}: saving the cluster state")
         else:
