@@ -26,6 +26,8 @@ INGRESS = Feature(
         "commands.dns_records",
         "component",
         "dns_failover.core.problems",
+        "certificates.trust",
         "endpoints",
+        "lookup",
     ),
 )

@@ -108,8 +108,6 @@ def volume_problems(snapshot: ClusterSnapshot, principal: Principal) -> list[str
         faults = health.find_faults(inputs, volume, latest_operations.get(volume.id), usage)
         problems += [str(fault) for fault in faults if not fault.node]  # a disk's fault is listed already
         problems += health.describe_diverged_data(inputs, volume)
-        if volume.is_provisioned and snapshot.is_unaccounted_for(volume.node):
-            problems.append(f"volume {volume.name} is on {snapshot.node_name(volume.node)}, which does not respond")
     problems += describe_unprotected_data(snapshot.state, usage, principal.can_read)
     return list(dict.fromkeys(problems))  # the volumes of a group share their operation
 

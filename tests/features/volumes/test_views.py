@@ -324,7 +324,6 @@ def test_a_volume_is_not_ready_while_its_node_was_never_heard_from() -> None:
     del cluster.nodes[NodeId("n2")]
 
     assert view_of(cluster).state == "unknown"
-    assert "volume web_data is on n2, which does not respond" in volume_problems(snapshot_of(cluster), ADMIN)
 
 
 def test_an_export_s_dry_run_finds_a_point_in_time_by_its_name() -> None:
