@@ -9,7 +9,7 @@ from aiohttp.typedefs import Handler
 from pydantic import ValidationError
 
 from swarmlet.api.queries import InvalidQuery
-from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem, ProblemType, RefusalView
+from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem, ProblemType, RefusalView, RemedyView
 from swarmlet.cluster.pki.envelope import BadEnvelope
 from swarmlet.cluster.pki.host_certificates import CertificateRefused
 from swarmlet.cluster.pki.vault import NoDataKey
@@ -19,6 +19,7 @@ from swarmlet.cluster.transport import BUSY, PeerBusy, PeerTimeout, PeerUnavaila
 from swarmlet.errors import ErrorWithStatus, SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.losses import LossRefused, OnlyCopyRefused
+from swarmlet.model.validation_faults import InvalidField, describe_validation_error
 from swarmlet.node.loop import NoContainerYet, NothingToRetry, UnknownTask
 from swarmlet.workloads.admission import AdmissionError, RefusalKind
 
@@ -104,14 +105,16 @@ async def problem_middleware(request: web.Request, handler: Handler) -> web.Stre
 
 def _error_response(error: Exception, request: web.Request) -> web.Response:
     """Build the problem response for an exception."""
+    if isinstance(error, ValidationError):
+        error = describe_validation_error(error)
     match error:
         case web.HTTPException():
             problem = Problem(title=error.reason, status=error.status, detail=error.text or error.reason)
             if error is request.match_info.http_exception:  # the router's own 404 or 405, not a handler's
                 problem.type = ProblemType.UNKNOWN_ROUTE
             return problem_response(problem, error.headers)
-        case ValidationError():
-            problem = Problem(title="Bad request", status=422, detail=_first_validation_error(error))
+        case InvalidField():
+            problem = Problem(title="Bad request", status=422, detail=str(error))
         case AdmissionError():
             problem = _problem_from_refusals(error)
         case LossRefused():
@@ -131,7 +134,21 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
             log.error("request_failed", method=request.method, path=request.path, exc_info=error)
             detail = f"{type(error).__name__}: the agent's log has the details"
             problem = Problem(title="Internal error", status=500, detail=detail)
+    if isinstance(error, SwarmletError):
+        _add_remedy(problem, error)
     return problem_response(problem)
+
+
+def _add_remedy(problem: Problem, error: SwarmletError) -> None:
+    """Add the parts of an error's message from which a client words its own."""
+    if error.attached_remedy:
+        problem.cause = error.bare_message
+        problem.remedy = RemedyView.from_sources(error.attached_remedy)
+        if problem.refusals:
+            problem.refusals[0].detail = error.attached_remedy.append_to(problem.refusals[0].detail)
+    if isinstance(error, InvalidField) and error.path:
+        problem.cause = error.reason
+        problem.field = error.path
 
 
 def _name_peers(message: str, request: web.Request) -> str:
@@ -158,6 +175,9 @@ def _problem_from_refusals(refused: AdmissionError) -> Problem:
         type=ProblemType.OTHER,
         safe_to_retry=None,
         lost=None,
+        cause=None,
+        field=None,
+        remedy=None,
         title=title,
         status=status,
         detail=str(refused),
@@ -176,9 +196,3 @@ def _is_error_type(error: SwarmletError, kind: type[SwarmletError]) -> bool:
     if isinstance(error, RemoteError) and error.code in REMOTE_ERROR_TYPES:
         return kind is REMOTE_ERROR_TYPES[error.code]
     return isinstance(error, kind)
-
-
-def _first_validation_error(error: ValidationError) -> str:
-    fault = error.errors()[0]
-    place = ".".join(str(part) for part in fault["loc"])
-    return f"{place}: {fault['msg']}" if place else fault["msg"]

@@ -95,7 +95,7 @@ def print_error(error: SwarmletError) -> None:
     problem = error.problem if client_errors and isinstance(error, client_errors.ApiError) else None
     refusals = (problem.refusals or []) if problem else []
     # A `ComposeError` lists further errors in `others`. The class is too slow to import for an `isinstance` check.
-    message = "\n".join(map(str, (error, *getattr(error, "others", ()))))
+    message = "\n".join(map(_format_message, (error, *getattr(error, "others", ()))))
     # A refused or unconfirmed destructive command says what it would have lost.
     losses = (problem.lost or []) if problem else getattr(error, "losses", [])
     kind = error.kind if isinstance(error, ActionFailed) else type(error).__name__
@@ -111,6 +111,8 @@ def print_error(error: SwarmletError) -> None:
     if OUTPUT_FORMAT.get() in (OutputFormat.JSON, OutputFormat.YAML):
         data = [refusal.model_dump(exclude_none=True) for refusal in refusals]
         document: dict[str, object] = {"error": message, "kind": kind, "refusals": data}
+        if problem and problem.remedy:
+            document["remedy"] = problem.remedy.model_dump()
         if losses:
             document["lost"] = [loss.model_dump() for loss in losses]
         print(json.dumps(document), file=sys.stderr)
@@ -118,8 +120,18 @@ def print_error(error: SwarmletError) -> None:
     if losses:
         print(*format_losses(losses), sep="\n", file=sys.stderr)
     lines = [refusal.detail for refusal in refusals] or message.split("\n")
+    if problem and problem.remedy:
+        lines[0] = message  # it is about the first refusal, and names the option
     for line in lines:
         print(f"swarmlet: {escape_unprintable(line)}", file=sys.stderr)
+
+
+def _format_message(error: SwarmletError) -> str:
+    if error.attached_remedy is None:
+        return str(error)
+    from swarmlet.client.remedies import format_with_option
+
+    return format_with_option(error.bare_message, error.attached_remedy)
 
 
 @contextmanager

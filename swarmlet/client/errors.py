@@ -3,6 +3,7 @@
 from http import HTTPStatus
 
 from swarmlet.api.schema import Problem
+from swarmlet.client.remedies import format_with_option
 from swarmlet.errors import SwarmletError
 
 ADDRESS_VARIABLE = "SWARMLET_ADDR"
@@ -36,10 +37,14 @@ class NoAgentError(SwarmletError):
 
 
 class ApiError(SwarmletError):
-    """An error response from the API, with its problem document."""
+    """An error response from the API, with its problem document. Its message words a remedy as an option."""
 
     def __init__(self, problem: Problem) -> None:
-        super().__init__(problem.detail)
+        message = problem.detail
+        if problem.remedy and problem.cause:
+            cause = f"{problem.field}: {problem.cause}" if problem.field else problem.cause
+            message = format_with_option(cause, problem.remedy.to_remedy())
+        super().__init__(message)
         self.problem = problem
 
 

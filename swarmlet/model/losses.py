@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
 
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import Remedy, SwarmletError
 from swarmlet.model.frozen import CheckedModel
 
 FINGERPRINT_CHARS = 16
@@ -67,7 +67,8 @@ class OnlyCopyRefused(LossRefused):
     def __init__(self, losses: Sequence[Loss]) -> None:
         subjects = dict.fromkeys(loss.subject for loss in losses if loss.is_only_copy)
         cause = f"This would lose the only copy of {', '.join(subjects)}."
-        super().__init__(f"Nothing was changed. {cause} To give that up, pass --force.", losses)
+        super().__init__(f"Nothing was changed. {cause}", losses)
+        self.attached_remedy = Remedy("to give that up, force the request", "force", True)
 
 
 class LossesChanged(LossRefused):

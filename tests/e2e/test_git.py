@@ -151,7 +151,7 @@ def test_a_push_deploys_and_only_changed_inputs_restart_tasks(shop: Shop) -> Non
 
 @pytest.mark.parametrize("token", [None, "wrong"])
 def test_a_repository_that_cannot_be_read_is_not_followed(shop: Shop, token: str | None) -> None:
-    with pytest.raises(ApiFailure, match=r"cannot be read: .* follow it with --token-stdin"):
+    with pytest.raises(ApiFailure, match=r"cannot be read: .* give a token that may read the repository"):
         shop.lab.alive()[0].request("PUT", "/v1/stacks/shop/git", {"options": {"url": shop.forge.url}, "token": token})
 
     assert not shop.get("follows")["items"]

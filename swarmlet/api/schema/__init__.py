@@ -6,6 +6,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
+from swarmlet.errors import Remedy
 from swarmlet.model.frozen import CheckedModel
 from swarmlet.model.losses import Loss
 
@@ -157,6 +158,23 @@ class ProblemType(StrEnum):
     LOSSES_CHANGED = "urn:swarmlet:losses-changed"
 
 
+class RemedyView(ApiModel):
+    """The next step after an error: another value for a field of the request, or a command."""
+
+    text: str
+    """What to do, in words that name no option or control."""
+    field: str = ""
+    """The dotted path in the request's body, or the name of a query parameter."""
+    value: bool | str | None = None
+    """The value to give that field. Null if the user must choose it."""
+    command: str = ""
+    """For a step that no field of the request can take."""
+
+    def to_remedy(self) -> Remedy:
+        """Return the value that errors carry."""
+        return Remedy(self.text, self.field, self.value, self.command)
+
+
 class Problem(ApiModel):
     """An error response (RFC 9457). `line` and `column` are set if the error has a location in a file."""
 
@@ -165,6 +183,12 @@ class Problem(ApiModel):
     title: str
     status: int
     detail: str
+    """The cause and the next step."""
+    cause: str | None = None
+    """`detail` without `field` and `remedy`. Set if either is."""
+    field: str | None = None
+    """The dotted path of the request's field whose value is invalid."""
+    remedy: RemedyView | None = None
     file: str | None = None
     line: int | None = None
     column: int | None = None

@@ -11,7 +11,7 @@ from swarmlet.cluster.duty import Term
 from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.git.core.attempts import AttemptEnded, find_active_attempt, is_preview
-from swarmlet.features.git.core.planning import describe_missing_choice, is_data_source_unchanged
+from swarmlet.features.git.core.planning import is_data_source_unchanged, refuse_missing_choice
 from swarmlet.features.git.core.remotes import GitFailed
 from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
 from swarmlet.model.clones import CloneStep
@@ -37,7 +37,7 @@ async def prepare_preview(agent: AgentContext, term: Term, source: GitSource, at
     if not domain:
         raise GitFailed(NO_DOMAIN)
     if options.lacks_choice_of_secrets:  # the attempt was planned by an earlier version
-        raise GitFailed(describe_missing_choice(source.stack))
+        raise refuse_missing_choice(source.stack)
 
     parent = StackName(options.data_from or source.stack)
     is_empty = options.data_from is None

@@ -21,7 +21,7 @@ from swarmlet.features.git.core.credentials import (
     list_projects,
 )
 from swarmlet.features.git.core.failures import describe_git_failure
-from swarmlet.features.git.core.remotes import TOO_MANY_BRANCHES, GitFailed, Remote, RemoteState, parse_refs
+from swarmlet.features.git.core.remotes import GitFailed, Remote, RemoteState, parse_refs, refuse_many_branches
 from swarmlet.features.git.core.runs import RUN_TIMEOUT_S, SUMMARY_CHARACTERS_MAX, RunRequest, RunResult
 from swarmlet.features.git.forge import ForgeClient, is_forge_of
 from swarmlet.features.volumes.errors import StorageError
@@ -96,7 +96,7 @@ async def check_access(
         async with _set_up_git(outbound, stack, options, token) as setup:
             await _run(sandbox, command, setup, LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
     except GitFailed as error:
-        raise GitFailed(f"the repository cannot be read: {error}") from error
+        raise GitFailed(f"the repository cannot be read: {error.bare_message}", error.attached_remedy) from error
 
 
 async def run_with_git(
@@ -142,7 +142,7 @@ class Repository(NamedTuple):
         async with self._set_up() as setup:
             listing = await _run(self.sandbox, command, setup, LISTING_TIMEOUT_S, LISTING_BYTES_MAX)
         if len(listing.encode()) >= LISTING_BYTES_MAX:
-            raise GitFailed(TOO_MANY_BRANCHES)
+            raise refuse_many_branches()
         return parse_refs(listing, options.branch)
 
     async def deploy(self, request: RunRequest) -> tuple[RunResult, list[str]]:
@@ -239,7 +239,7 @@ async def _run(sandbox: Sandbox, command: Sequence[str], setup: _Setup, timeout_
     if setup.guard and setup.guard.failure:
         raise GitFailed(str(setup.guard.failure))
     if command[0] == "git" and status > HELPER_FAILURE_STATUS:
-        raise GitFailed(describe_git_failure(errors, setup.stack))
+        raise describe_git_failure(errors, setup.stack)
     error_lines = redact(errors).strip().splitlines()
     cause = escape_unprintable("; ".join(error_lines)) or f"exit status {status}"
     raise GitFailed(cause[:SUMMARY_CHARACTERS_MAX].rstrip("."))

@@ -17,14 +17,14 @@ from swarmlet.api.call import Call
 from swarmlet.api.problems import NotFound
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import Remedy, SwarmletError
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.git import endpoints
 from swarmlet.features.git.component import GitComponent
 from swarmlet.features.git.core.attempts import build_cancellations, find_deployment
 from swarmlet.features.git.core.credentials import check_submodules
 from swarmlet.features.git.core.options import merge_options
-from swarmlet.features.git.core.planning import describe_missing_choice, name_preview
+from swarmlet.features.git.core.planning import name_preview, refuse_missing_choice
 from swarmlet.features.git.core.remotes import GitFailed, Remote
 from swarmlet.features.git.endpoints import (
     FollowDetails,
@@ -117,12 +117,9 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
     await call.catch_up()
     stored = call.state.tables[GIT_SOURCES].objects.get(stack)
     present = stored.value if stored else None
-    try:
-        options = merge_options(present.options if present else None, call.body.options)
-        _check_options(call, stack, options)
-        server = await _contact_server(call, stack, present, options)
-    except GitFailed as error:
-        raise web.HTTPUnprocessableEntity(text=str(error)) from error
+    options = merge_options(present.options if present else None, call.body.options)
+    _check_options(call, stack, options)
+    server = await _contact_server(call, stack, present, options)
     deploy_key, recipient, private = await asyncio.to_thread(generate_keys, stack)
 
     def build(state: ClusterState) -> Transaction:
@@ -304,7 +301,7 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
     _check_may_build(call, stack, options)
     check_submodules(options.submodules)
     if options.check and not options.rehearses:
-        raise GitFailed("a check runs in a rehearsal: pass --rehearse")
+        raise GitFailed("a check runs in a rehearsal", Remedy("rehearse each commit", "options.rehearses", True))
     if previews:
         check_permission(call.principal, Permission.ADMINISTER, name_preview(stack, "*"))
         check_permission(call.principal, Permission.ADMINISTER, previews.data_from or stack)
@@ -313,14 +310,17 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
         if not call.agent.config.current.ingress.domain:
             raise GitFailed(NO_DOMAIN)
         if previews.lacks_choice_of_secrets:
-            raise GitFailed(describe_missing_choice(stack))
+            raise refuse_missing_choice(stack)
         if previews.sanitizer and not previews.data_from:
-            raise GitFailed("a preview starts empty, so it needs no sanitizer: name a stack with --preview-data")
+            remedy = Remedy("name a stack whose data it copies", "options.previews.data_from")
+            raise GitFailed("a preview starts empty, so it needs no sanitizer", remedy)
     if options.ca:
         try:
             create_tls_client_context(options.ca)
         except (OSError, ValueError) as error:
-            raise GitFailed("the CA file holds no certificate in PEM") from error
+            raise GitFailed(
+                "the CA holds no certificate", Remedy("give its certificate in PEM", "options.ca")
+            ) from error
 
 
 def _check_may_build(call: Call, stack: str, options: FollowOptions) -> None:
@@ -368,22 +368,34 @@ async def _contact_server(
         forge = await detect_forge(outbound, web_address, token, options.ca)
     needs_forge = options.previews or request.forge_url or (token and remote.scheme == "ssh")
     if needs_forge and forge is None:
-        cause = "no GitHub, GitLab or Gitea API accepts the token for that repository" if token else "there is no token"
-        raise GitFailed(f"previews and commit statuses need the forge, but {cause}: see --token-stdin and --forge-url")
+        raise _refuse_missing_forge(has_token=bool(token))
     if remote.scheme == "ssh" and not known_hosts:
         known_hosts = await scan_host_keys(call.agent.get(Sandbox), outbound, remote)
     return _Server(token, forge, known_hosts)
 
 
+def _refuse_missing_forge(*, has_token: bool) -> GitFailed:
+    need = "previews and commit statuses need the forge"
+    if not has_token:
+        return GitFailed(f"{need}, but there is no token", Remedy("give one that may read the repository", "token"))
+    cause = f"{need}, but no GitHub, GitLab or Gitea API accepts the token for that repository"
+    return GitFailed(cause, Remedy("check the token, or give the repository's web address", "forge_url"))
+
+
 def _check_named_scope(changes: OptionChanges, options: FollowOptions) -> None:
     """Raise `GitFailed` if a stored option would decide where a new token goes: another admin may have stored it."""
     if changes.url is None:
-        raise GitFailed("a token goes only to a server that you name: pass the repository's URL too")
+        raise GitFailed(
+            "a token goes only to a server that you name", Remedy("give the repository's URL too", "options.url")
+        )
     if options.submodules and changes.submodules is None:
-        remedy = f"pass --submodule again for each of {', '.join(options.submodules)}, or --submodule '' for none"
-        raise GitFailed(f"a token goes only to submodules that you name: {remedy}")
+        remedy = Remedy(
+            f"name {', '.join(options.submodules)} again, or give an empty one for none", "options.submodules"
+        )
+        raise GitFailed("a token goes only to submodules that you name", remedy)
     if options.ca and changes.ca is None:
-        raise GitFailed("a token trusts only a CA that you name: pass --ca-file again, or --ca-file '' for none")
+        remedy = Remedy("give the CA again, or an empty one for none", "options.ca")
+        raise GitFailed("a token trusts only a CA that you name", remedy)
 
 
 def _check_token_scope(stored: FollowOptions, requested: FollowOptions, forge_url: str | None) -> None:
@@ -398,8 +410,8 @@ def _check_token_scope(stored: FollowOptions, requested: FollowOptions, forge_ur
         change = "CA"
     else:
         return
-    remedy = "pass it again with the repository's URL and --token-stdin, or remove it with --token-stdin </dev/null"
-    raise GitFailed(f"the stored token was not given for the new {change}: {remedy}")
+    remedy = Remedy("give it again with the repository's URL, or give an empty one to remove it", "token")
+    raise GitFailed(f"the stored token was not given for the new {change}", remedy)
 
 
 def _read_token(agent: AgentContext, state: ClusterState, source: GitSource) -> str:

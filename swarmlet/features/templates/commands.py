@@ -22,6 +22,7 @@ from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption, confirm, is_i
 from swarmlet.cli.output import ProgressPrinter, heartbeat, print_if_machine_readable
 from swarmlet.cli.plan_output import print_plan
 from swarmlet.cli.waiting import TimeoutOption
+from swarmlet.client.remedies import format_option_step
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.deployments.commands.deploy import watch_deployment
 from swarmlet.features.templates.core.catalogue import (
@@ -226,6 +227,8 @@ def _format_review(review: InstallReply, stack: str) -> Iterator[str]:
         yield f"    {exception.command}"
     for obstacle in review.obstacles:
         yield f"  cannot run: {obstacle}"
+    if review.remedy:
+        yield f"  {format_option_step(review.remedy.to_remedy())}"
 
 
 def _require_ready(review: InstallReply) -> None:

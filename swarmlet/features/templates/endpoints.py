@@ -5,7 +5,7 @@ from typing import Annotated
 from pydantic import Field
 
 from swarmlet.api.endpoint import DryRun, Endpoint, in_any_stack, in_stack
-from swarmlet.api.schema import ApiModel, RequestModel, WriteReply
+from swarmlet.api.schema import ApiModel, RemedyView, RequestModel, WriteReply
 from swarmlet.api.schema.stacks import DeployReply, PlanView
 from swarmlet.features.templates.core.catalogue import Template, TemplateFormat
 from swarmlet.model.access import Permission
@@ -109,6 +109,8 @@ class InstallReply(WriteReply):
     """Whether it can be installed: no setting is missing, and there are no `exceptions` and no `obstacles`."""
     obstacles: list[str] = Field(default_factory=list)
     """Why it cannot run. The other fields may then be empty."""
+    remedy: RemedyView | None = None
+    """The field of the request that removes an obstacle, if one does."""
     exceptions: list[NeededExceptionView] = Field(default_factory=list)
     settings: list[TemplateSettingView] = Field(default_factory=list)
     notes: list[str] = Field(default_factory=list)

@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from swarmlet.api.call import Call, note_for_audit
+from swarmlet.api.schema import RemedyView
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.deployments.plan.inputs import Inputs
@@ -151,7 +152,10 @@ class Installer:
                 reply.notes.append(f"{service.name} would not start on this cluster: {reasons}.")
 
     def _report(self, findings: Findings) -> None:
-        self.reply.obstacles += findings.obstacles
+        for obstacle in findings.obstacles:
+            self.reply.obstacles.append(str(obstacle))
+            if obstacle.attached_remedy and self.reply.remedy is None:
+                self.reply.remedy = RemedyView.from_sources(obstacle.attached_remedy)
         self.reply.notes += findings.notes
 
     def _report_refusals(self, refusals: Sequence[AdmissionRefusal]) -> None:

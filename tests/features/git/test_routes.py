@@ -56,7 +56,7 @@ async def test_a_login_in_the_url_is_refused_and_recorded_nowhere(api: GuardedAp
     as_forge = await api.ask(TOKEN, "PUT /v1/stacks/shop/git", json=with_forge)
     await api.ask(TOKEN, f"PUT /v1/stacks/{url}/git", json={})
 
-    assert (status, as_forge[0]) == (422, 422) and "--token-stdin" in refusal
+    assert (status, as_forge[0]) == (422, 422) and json.loads(refusal)["remedy"]["field"] == "token"
     _, audit = await api.ask(TOKEN, "GET /v1/audit")
     assert "git.example" in audit and "hunter2" not in refusal + as_forge[1] + audit
     assert not api.agent.consensus.replica.state.tables[GIT_SOURCES].objects
@@ -159,7 +159,8 @@ async def test_previews_need_a_choice_of_whose_secrets_they_get(api: GuardedApi)
 
     status, refusal = await follow(api, TOKEN, previews={})
 
-    assert status == 422 and "--preview-data STAGING" in refusal and "--preview-secrets" in refusal
+    assert status == 422 and "--preview-data STAGING" in refusal
+    assert json.loads(refusal)["remedy"]["field"] == "options.previews.shares_secrets"
     for choice in ({"shares_secrets": True}, {"data_from": "shop"}):
         assert "need the forge" in (await follow(api, TOKEN, previews=choice))[1]
 

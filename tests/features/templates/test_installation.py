@@ -255,7 +255,7 @@ async def test_a_public_node_gets_a_third_partys_name_only_on_request(
 
     refusal = await cluster.install(a_coolify_template(), status=422)
 
-    assert "--domain notes.9-9-9-9.sslip.io" in refusal["detail"] and "third party" in refusal["detail"]
+    assert "notes.9-9-9-9.sslip.io works" in refusal["detail"] and "third party" in refusal["detail"]
     assert (await cluster.review(a_coolify_template(a_service(""))))["is_ready"], "it has no route"
     assert (await cluster.review(a_coolify_template(), domain="notes.9-9-9-9.sslip.io"))["is_ready"]
 

@@ -210,7 +210,7 @@ def _git(request: RunRequest, *arguments: str) -> str:
     if arguments[0] == "submodule":
         raise _describe_submodule_failure(done.stderr, request.source)
     if has_contacted_server:
-        raise FetchFailed(describe_git_failure(done.stderr, request.source))
+        raise FetchFailed(str(describe_git_failure(done.stderr, request.source)))
     raise FetchFailed(f"'git {arguments[0]}' has failed")
 
 
@@ -218,7 +218,8 @@ def _describe_submodule_failure(errors: str, source: str) -> SwarmletError:
     path = re.search(rf"(?m)^fatal: clone of .* into submodule path '{ROOT}/(.*)' failed$", errors)
     subject = f"the submodule {quote_for_message(path[1])}" if path else "a submodule"
     if is_access_denied(errors):
-        remedy = "if it is on the same server, follow with --submodule OWNER/NAME (its URL must be relative)"
+        command = f"swarmlet git connect {source} --submodule OWNER/NAME"
+        remedy = f"if it is on the same server, give it a relative URL and run '{command}'"
         return CommitRejected(
             f"{subject} cannot be read. The token and the key go only to listed repositories: {remedy}"
         )

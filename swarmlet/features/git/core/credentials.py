@@ -11,6 +11,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from urllib.parse import quote, unquote
 
+from swarmlet.errors import Remedy
 from swarmlet.features.git.core.remotes import GitFailed, Remote, split_login
 
 UNLISTED_MARK = "swarmlet: the repository is not listed"
@@ -31,7 +32,8 @@ REFUSING_SSH_WRAPPER = f"echo '{UNLISTED_MARK}' >&2\nexit 1\n"
 def check_submodules(submodules: Sequence[str]) -> None:
     """Raise `GitFailed` unless each submodule is given as a repository's path."""
     if not all(map(_PROJECT.fullmatch, submodules)):
-        raise GitFailed("--submodule takes a repository's path on the same server, such as team/theme")
+        remedy = Remedy("give a repository's path on the same server, such as team/theme", "options.submodules")
+        raise GitFailed("a submodule is malformed", remedy)
 
 
 def list_projects(remote: Remote, submodules: Sequence[str]) -> list[str]:

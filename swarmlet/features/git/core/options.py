@@ -5,16 +5,18 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from swarmlet.errors import Remedy
 from swarmlet.features.git.core.remotes import GitFailed
 from swarmlet.features.git.endpoints import OptionChanges, PreviewChanges
 from swarmlet.model.git import FollowOptions, PreviewOptions
+from swarmlet.model.validation_faults import describe_validation_error
 
 
 def merge_options(present: FollowOptions | None, changes: OptionChanges) -> FollowOptions:
-    """Return the options after a request. Raises `GitFailed` if they are incomplete or invalid."""
+    """Return the options after a request. Raises `GitFailed` or `InvalidField`."""
     fields = _merge_fields(dict(present or ()), changes.model_dump(exclude={"previews"}))
     if "url" not in fields:
-        raise GitFailed("the stack needs a repository: pass its URL")
+        raise GitFailed("the stack needs a repository", Remedy("give its URL", "options.url"))
     if changes.rehearses is False and changes.check is None:
         fields.pop("check", None)  # it runs only in a rehearsal
 
@@ -26,14 +28,14 @@ def merge_options(present: FollowOptions | None, changes: OptionChanges) -> Foll
     try:
         return FollowOptions.model_validate(fields)
     except ValidationError as error:
-        first = error.errors()[0]
-        name = ".".join(map(str, first["loc"]))
-        raise GitFailed(f"the option {name} is invalid: {first['msg']}") from None
+        raise describe_validation_error(error, within="options") from None
 
 
 def _merge_previews(present: PreviewOptions | None, changes: PreviewChanges) -> dict[str, Any]:
     if present is None and not changes.enables:
-        raise GitFailed("the options for previews need --previews")
+        raise GitFailed(
+            "previews are off", Remedy("switch them on to set their options", "options.previews.enables", True)
+        )
     fields = _merge_fields(dict(present or ()), changes.model_dump(exclude={"enables"}))
     if changes.data_from == "" and changes.sanitizer is None:
         fields.pop("sanitizer", None)  # it runs only on copied data

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
+from swarmlet.errors import Remedy
 from swarmlet.features.git.core.attempts import (
     ATTEMPTS_MAX,
     build_cancellations,
@@ -24,7 +25,7 @@ from swarmlet.features.git.core.attempts import (
     list_attempts,
     list_git_deployments,
 )
-from swarmlet.features.git.core.remotes import BRANCHES, PullRequest, RemoteState
+from swarmlet.features.git.core.remotes import BRANCHES, GitFailed, PullRequest, RemoteState
 from swarmlet.features.git.core.runs import RunResult
 from swarmlet.features.git.core.statuses import find_deciding_deployment, judge_commit, list_unsettled_commits
 from swarmlet.model.activity import ActivityKind, build_activity
@@ -74,12 +75,11 @@ def name_preview(stack: str, number: int | str) -> StackName:
     return StackName(f"{stack}-pr-{number}")
 
 
-def describe_missing_choice(stack: str) -> str:
-    """Explain why previews need the user to say whose secrets they get."""
+def refuse_missing_choice(stack: str) -> GitFailed:
+    """Return the error for previews whose user has not said whose secrets they get."""
     cause = f"previews would let everyone who can push a branch read the secrets of {stack}"
-    return (
-        f"{cause}: run 'swarmlet git connect {stack}' with --preview-data STAGING, or allow it with --preview-secrets"
-    )
+    text = f"give them another stack's with 'swarmlet git connect {stack} --preview-data STAGING', or allow it"
+    return GitFailed(cause, Remedy(text, "options.previews.shares_secrets", True))
 
 
 def has_withdrawn_secrets(state: ClusterState, source: GitSource, preview: StackName) -> bool:
@@ -308,13 +308,13 @@ class SourcePlanner:
         needs_approval = not is_trusted and head.commit not in source.approved
         obstacle = ""
         if options.lacks_choice_of_secrets:
-            obstacle = describe_missing_choice(source.stack)
+            obstacle = str(refuse_missing_choice(source.stack))
         elif has_withdrawn_secrets(self._state, source, name):
             obstacle = f"it was made with the secrets of {source.stack}: run 'swarmlet rm {name}', and push again"
         elif needs_approval:
             obstacle = f"it is from a fork: read it, then run 'swarmlet git approve {source.stack} {head.commit}'"
         elif name not in previews and len(previews) >= options.count_max:
-            obstacle = f"there are {options.count_max} previews already: see --previews-max"
+            obstacle = f"there are {options.count_max} previews already, which is the limit of {source.stack}"
         elif parent not in self._state.stacks:
             obstacle = f"{parent} has not been deployed yet"
         elif not self._state.is_copy(name) and not is_data_source_unchanged(self._state, source):

@@ -4,12 +4,11 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Self
 
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import ErrorWithStatus, Remedy
 from swarmlet.model.ids import is_ip_address, is_metadata_address, is_private_address
 
 BRANCHES = "refs/heads/"
 BRANCHES_MAX = 20_000
-TOO_MANY_BRANCHES = "the repository has too many branches: delete some, or follow one with --branch and no previews"
 _USER = r"(?P<user>\w[\w.-]*)@"
 _HOST = r"(?P<host>\w[\w.-]*|\[[0-9a-f:]+\])"
 _PATH = r"(?P<path>[\w~/][\w./~+%-]*)"
@@ -17,8 +16,21 @@ _URL = re.compile(rf"(?P<scheme>https?|ssh)://({_USER})?{_HOST}(:(?P<port>\d{{1,
 _SCP_LIKE = re.compile(rf"{_USER}{_HOST}:{_PATH}", re.ASCII)
 
 
-class GitFailed(SwarmletError):
+class GitFailed(ErrorWithStatus):
     """A repository or its forge cannot be used."""
+
+    status = 422
+    title = "Unprocessable Entity"
+
+    def __init__(self, cause: str, remedy: Remedy | None = None) -> None:
+        super().__init__(cause)
+        self.attached_remedy = remedy
+
+
+def refuse_many_branches() -> GitFailed:
+    """Return the error for a repository whose branches cannot all be listed."""
+    remedy = Remedy("delete some, or follow one branch without previews", "options.branch")
+    return GitFailed("the repository has too many branches", remedy)
 
 
 class Remote(NamedTuple):
@@ -37,8 +49,8 @@ class Remote(NamedTuple):
         # Forges take a token as the user of an HTTP URL, and every reader of the stack sees that URL.
         if match is None or (url.startswith(("http://", "https://")) and match["user"]):
             expected = "https://HOST/PATH, git@HOST:PATH or ssh://git@HOST:PORT/PATH"
-            remedy = "pass TOKEN or USER:TOKEN with --token-stdin"
-            raise GitFailed(f"the URL must be {expected}, without a token, password or HTTP user: {remedy}")
+            remedy = Remedy("give TOKEN or USER:TOKEN as the token instead", "token")
+            raise GitFailed(f"the URL must be {expected}, without a token, password or HTTP user", remedy)
         parts = {"scheme": "ssh", "port": ""} | match.groupdict(default="")
         address = parts["host"].strip("[]")
         if is_metadata_address(address):
@@ -94,7 +106,7 @@ def parse_refs(listing: str, branch: str) -> RemoteState:
     """Read the output of `git ls-remote --symref`. Raises `GitFailed` if the branch, or the default one, is missing."""
     # Counted before they are parsed, which would stall the event loop. Two lines are about HEAD.
     if listing.count("\n") > BRANCHES_MAX + 2:
-        raise GitFailed(TOO_MANY_BRANCHES)
+        raise refuse_many_branches()
 
     commits_and_names = re.findall(rf"(?m)^([0-9a-f]{{40,64}})\t{BRANCHES}(\S+)$", listing)
     heads = {name: commit for commit, name in commits_and_names}
@@ -103,5 +115,5 @@ def parse_refs(listing: str, branch: str) -> RemoteState:
         branch = default[1]
     if branch not in heads:
         missing = f"branch {branch}" if branch else "default branch"
-        raise GitFailed(f"the repository has no {missing}: push it, or follow another with --branch")
+        raise GitFailed(f"the repository has no {missing}", Remedy("push it, or follow another", "options.branch"))
     return RemoteState(branch, heads)

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from swarmlet.errors import escape_unprintable, quote_for_message
+from swarmlet.errors import Remedy, SwarmletError, escape_unprintable, quote_for_message
 from swarmlet.features.templates.core.catalogue import Template, TemplateRefused
 from swarmlet.model.clone_purposes import find_reserved_purpose
 from swarmlet.model.host_names import format_stack_label
@@ -24,7 +24,7 @@ LOCAL_DOMAIN = "localhost"
 class Findings(NamedTuple):
     """The result of a check: why a template cannot be installed, and what its user should know."""
 
-    obstacles: list[str]
+    obstacles: list[SwarmletError]
     notes: list[str]
 
 
@@ -82,11 +82,12 @@ def check_default_domain(domain: str, nodes: Iterable[ObservedNode]) -> Findings
         addresses = [address for address in node.public_addresses if ":" not in address]
         if addresses and node.serves_ingress and node.liveness is Liveness.ALIVE:
             makeshift = f"{label}.{addresses[0].replace('.', '-')}.sslip.io"
-            obstacle = (
-                f"it needs a domain: pass --domain with a name that points to {addresses[0]}. If you have none, "
-                f"--domain {makeshift} works, but the third party that runs sslip.io could then redirect its visitors"
+            cause = (
+                f"it needs a domain. If you have none, {makeshift} works, but the third party that runs sslip.io "
+                "could then redirect its visitors."
             )
-            return Findings([obstacle], [])
+            remedy = Remedy(f"give a name that points to {addresses[0]}", "domain")
+            return Findings([TemplateRefused(cause).with_remedy(remedy)], [])
     return Findings([], ["No domain was given, so it gets a name that only a browser on a node resolves."])
 
 
@@ -103,10 +104,11 @@ def check_hosts(state: ClusterState, stack: StackName, hosts: Iterable[str], typ
         served_hosts.update(route.host for route, _ in stored.value.spec.served_routes)
 
     findings = Findings([], [])
+    other_domain = Remedy("choose another domain", "domain")
     for host in sorted(hosts):
         wildcard = f"*.{host.partition('.')[2]}"
         if host in foreign_hosts:
-            findings.obstacles.append(f"another stack serves {host}: choose another domain")
+            findings.obstacles.append(TemplateRefused(f"another stack serves {host}").with_remedy(other_domain))
             continue
         if host in own_hosts:
             continue
@@ -121,8 +123,8 @@ def check_hosts(state: ClusterState, stack: StackName, hosts: Iterable[str], typ
         if is_requested:
             findings.notes.append(f"It takes {host} from another stack's route for {pattern}.")
         else:
-            remedy = "choose another domain" if typed_domain else "choose a domain with --domain"
-            findings.obstacles.append(f"another stack serves {host} through {pattern}: {remedy}")
+            obstacle = TemplateRefused(f"another stack serves {host} through {pattern}")
+            findings.obstacles.append(obstacle.with_remedy(other_domain))
     return findings
 
 
