@@ -27,6 +27,7 @@ from swarmlet.node.config.live import LiveConfig
 from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission import HTTP_PORTS, AdmissionContext
 from swarmlet.workloads.controllers import ReconcileInput, census
+from swarmlet.workloads.controllers.absences import Absences
 from swarmlet.workloads.controllers.convergence import Judge
 from swarmlet.workloads.controllers.nodes.eligibility import NodeEligibility
 from swarmlet.workloads.controllers.nodes.feature_level import outdated_node_names
@@ -105,6 +106,11 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
     def judge(self) -> Judge:
         """The judge that all views of this snapshot share."""
         return Judge(self.reconcile_input)
+
+    @cached_property
+    def absences(self) -> Absences:
+        """The nodes that are absent, whether the quorum is lost, and what that does to each service."""
+        return Absences(self.judge, self.local_node)
 
     def node_name(self, node: NodeId) -> str:
         """Return a node's name, or its id if the name is unknown."""

@@ -31,6 +31,7 @@ from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import HTTP_PORTS
+from swarmlet.workloads.controllers.absences import Effect, Impact
 from swarmlet.workloads.controllers.census import Census, list_coming_machines
 from swarmlet.workloads.controllers.convergence import (
     Failed,
@@ -40,6 +41,7 @@ from swarmlet.workloads.controllers.convergence import (
     awaits_resume,
     is_stuck,
 )
+from swarmlet.workloads.controllers.jobs.troubles import find_trouble
 from swarmlet.workloads.controllers.services import outage, revision_history
 from swarmlet.workloads.controllers.stacks.diff import FieldChange, diff_service_specs
 from swarmlet.workloads.controllers.view.task import occupies_node
@@ -67,6 +69,10 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
     census = snapshot.judge.take_census(service)
     state, problem = _derive_state(snapshot, census)
+    effect = snapshot.absences.find_effect(service)
+    if effect is not None:
+        state, problem = _apply_effect(snapshot, effect, state, problem)
+    job_trouble = find_trouble(snapshot.state, service) if state is ServiceState.HEALTHY else None
 
     # A service is down if it should serve but has no ready task, unless it is merely starting normally.
     lacks_ready_task = census.desired > 0 and not census.ready and outage.is_meant_to_serve(service)
@@ -74,10 +80,13 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     is_down = lacks_ready_task and (
         state is ServiceState.FAILING or not _is_starting(snapshot, service, census.wanted, is_between_tasks)
     )
+    if effect is not None and effect.impact is Impact.DOWN:
+        is_down = True
 
     # Collect the warnings that do not change the state.
     template = service.spec.template
     warnings = [
+        job_trouble.problem if job_trouble else "",
         describe_node_inconsistencies(snapshot.observed, service, census.current, snapshot.http_ports),
         describe_nodes_pinned_by_volumes(snapshot, service),
         _describe_rolled_back_files(snapshot.state, service),
@@ -107,6 +116,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         status="",  # chosen below, from the other fields
         state=state,
         is_down=is_down,
+        is_affected_by_outage=effect is not None,
         problem=problem if service.is_stopped else "; ".join(filter(None, (problem, *warnings))),
         verdict=_most_common_verdict(snapshot, census.wanted),
         per_node=census.placement.per_node if problem else {},
@@ -119,6 +129,10 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     # A skipped service runs only once and has already run on this data, so it has no tasks.
     if service.is_skipped and view.state is ServiceState.HEALTHY:
         view.status = "succeeded"
+    if job_trouble is not None:
+        view.status = job_trouble.status
+    if effect is not None and not view.crash_looping and state is not ServiceState.FAILING:
+        view.status = effect.impact.value
     return view
 
 
@@ -153,6 +167,17 @@ def _derive_state(snapshot: ClusterSnapshot, census: Census) -> tuple[ServiceSta
         return ServiceState.PROGRESSING, f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
     # The only problem left to show is the scheduler's reason why a task cannot leave a draining node.
     return ServiceState.HEALTHY, census.placement.message if _on_draining_node(snapshot, census.wanted) else ""
+
+
+def _apply_effect(
+    snapshot: ClusterSnapshot, effect: Effect, state: ServiceState, problem: str
+) -> tuple[ServiceState, str]:
+    """Return a service's state and problem while an absent node or a lost quorum affects it."""
+    # The leader's report also says what it does about the absence, and a task's message names its own fault.
+    if not snapshot.absences.lacks_quorum or effect.has_own_fault:
+        return state, problem or effect.reason
+    # Nothing progresses without a leader.
+    return ServiceState.DOWN if effect.impact is Impact.DOWN else ServiceState.DEGRADED, effect.reason
 
 
 def _is_starting(snapshot: ClusterSnapshot, service: Service, wanted: list[Task], is_between_tasks: bool) -> bool:

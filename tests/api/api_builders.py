@@ -43,6 +43,8 @@ from swarmlet.cluster.raft.storage import RaftStorage
 from swarmlet.cluster.raft.storage.identity import IDENTITY_FILE, read_identity, write_json_object
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.features.activity.unstored import UnstoredEvents
+from swarmlet.features.alerts.incident_store import MemoryIncidentStore
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
 from swarmlet.features.images.pruning import NodePruner
@@ -180,6 +182,8 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                     images,
                     NodePruner(consensus, network, FakeRuntime(), None),
                     history,
+                    UnstoredEvents(),
+                    MemoryIncidentStore(),
                     ClusterProber(network, membership),
                     UpgradeDriver(consensus, network, clocks.now, 60.0),
                     VolumeCalls(consensus, network),

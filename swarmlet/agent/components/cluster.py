@@ -203,8 +203,6 @@ class ClusterComponent(AgentComponent):
 
         if not consensus.is_cluster_formed:
             problems.append("this node does not belong to a cluster yet: no peer has added it")
-        elif consensus.leader_id is None:
-            problems.append("no leader: nothing can be changed until a majority of voters is back")
         return problems
 
     @override

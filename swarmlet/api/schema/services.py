@@ -90,7 +90,11 @@ class ServiceState(StrEnum):
     PARTLY_STOPPED = "partly stopped"
     """For a stack: some services are stopped, and the others are healthy."""
     DOWN = "down"
-    """For a stack: no service is failing, but a progressing one is down."""
+    """A service is down, and waits for a quorum. A stack has a service that is down, or all its routed ones are scaled
+    to 0, and none is failing."""
+    DEGRADED = "degraded"
+    """A service lacks some tasks or cannot do its work, and waits for a quorum. A stack still serves, but lacks the
+    tasks of an absent node, has a route without replicas, or has a job that is blocked, has failed or missed a run."""
 
 
 class Convergence(StrEnum):
@@ -224,7 +228,12 @@ class ServiceView(ApiModel):
     with status 0, `succeeded`. A progressing one is `starting`, `updating`, `rolling back`, `paused`, `awaiting
     promotion` or `degraded`, and a job `running`. A failing one is `failing`. `down` takes precedence over all of
     them, and `crash loop` over that. A stopped service is first `stopping` and then `stopped`.
+
+    A job or a rollout that waits for a quorum or for an absent node is `blocked`. A job is `failing` after a failed run
+    and `missed` after a missed one, although its `state` is `healthy` if it will run again by itself.
     """
+    is_affected_by_outage: bool = False
+    """True if an absent node or a lost quorum explains its status. `problem` says how."""
     is_down: bool = False
     """True if it should serve and has no ready task, except in a normal start or a first deploy that may succeed."""
     is_stopped: bool = False
@@ -387,7 +396,9 @@ class JobView(ApiModel):
     time_zone: str
     concurrency: str
     next_at: float | None = None
-    """The Unix time of the next scheduled run."""
+    """The Unix time of the next scheduled run. Null while no run can start, as without a quorum."""
+    status: str = ""
+    """`scheduled`, `running`, `succeeded`, `stopped` or `warning`; or `blocked`, `failing` or `missed`."""
     missed: int = 0
     """Scheduled runs that could not be started in time."""
     missed_last: float | None = None

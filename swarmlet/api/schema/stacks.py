@@ -43,6 +43,8 @@ class StackView(ApiModel):
     purpose: ClonePurpose | None = None
     """What it is a clone for. Null for a production stack."""
     state: ServiceState
+    state_reason: str = ""
+    """Why it is `down` or `degraded`, as sentences."""
     services: list[ServiceView]
     deliveries: list[DeliveryView] = Field(default_factory=list)
 

@@ -247,8 +247,11 @@ def _format_job_settings(job: JobView) -> str:
 
 
 def _format_job_state(job: JobView) -> str:
+    """Return the state of the job's last run, unless that would hide that no later one has started."""
     if job.is_stopped:
         return "stopped"
+    if job.status in ("blocked", "missed"):
+        return job.status
     return job.last.state if job.last else "-"
 
 

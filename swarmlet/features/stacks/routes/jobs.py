@@ -15,7 +15,7 @@ from swarmlet.api.schema.services import (
     JobRunView,
     JobView,
 )
-from swarmlet.api.service_views import format_service_mode
+from swarmlet.api.service_views import format_service_mode, service_view
 from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.routes.services import parse_stack_filter
 from swarmlet.features.stacks.routes.tasks import task_views
@@ -29,6 +29,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_job, require_job_run
 from swarmlet.workloads.controllers.jobs import triggers as jobs
+from swarmlet.workloads.controllers.jobs.troubles import list_overdue_times
 
 routes = Routes()
 
@@ -102,6 +103,14 @@ def build_job_view(snapshot: ClusterSnapshot, service: Service) -> JobView:
     assert policy is not None, f"{service.id} is not a job"
     stored = snapshot.state.jobs.get(service.id)
     job = stored.value if stored else Job(service=service.id)
+    view = service_view(snapshot, service)
+    active_count = sum(run.value.state.is_active for run in runs)
+    is_running = active_count > 0 and view.status in ("scheduled", "succeeded")
+
+    # Only a leader records missed runs.
+    lacks_quorum = snapshot.absences.lacks_quorum
+    overdue_times = list_overdue_times(snapshot.state, service, snapshot.now) if lacks_quorum else []
+    missed_last = overdue_times[-1] if overdue_times else job.missed_last
     # Where the model stores 0 for "never" or "no limit", the API has null.
     return JobView.from_sources(
         policy,
@@ -113,12 +122,14 @@ def build_job_view(snapshot: ClusterSnapshot, service: Service) -> JobView:
         mode=format_service_mode(service.spec),
         completions=None if service.spec.mode is ServiceMode.GLOBAL else policy.completions,
         deadline_s=policy.deadline_s or None,
-        next_at=None if service.is_stopped else _next_at(policy, snapshot.now),
-        missed_last=job.missed_last or None,
+        next_at=None if service.is_stopped or lacks_quorum else _next_at(policy, snapshot.now),
+        status="running" if is_running else view.status,
+        missed=job.missed + len(overdue_times),
+        missed_last=missed_last or None,
         skipped_last=job.skipped_last or None,
-        active=sum(run.value.state.is_active for run in runs),
+        active=active_count,
         last=build_job_run_view(snapshot, runs[-1].value) if runs else None,
-        problem=snapshot.service_problem(service.id).message,
+        problem=view.problem or snapshot.service_problem(service.id).message,
     )
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-from collections.abc import Sequence
 from secrets import token_hex
 
 from aiohttp import web
@@ -11,7 +10,6 @@ from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
-from swarmlet.api.schema.services import ServiceState, ServiceView
 from swarmlet.api.schema.stacks import (
     DeliveryView,
     SelectionReply,
@@ -26,6 +24,7 @@ from swarmlet.api.service_views import service_view
 from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
 from swarmlet.features.stacks.removal import StackRemoval
+from swarmlet.features.stacks.states import summarize_services
 from swarmlet.model.clone_purposes import find_reserved_purpose
 from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.quantities import format_name_list
@@ -171,26 +170,15 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     clone = snapshot.state.clones.get(name)
     # The failure of a temporary clone is the result of its rehearsal or its test, and is reported there.
     troubled = None if snapshot.state.is_temporary_clone(name) else find_troubled_deployment(snapshot.state, name)
+    state, state_reason = summarize_services(services)
     return StackView.from_sources(
         stored.value,
         revision=stored.revision,
-        state=_summarize_states(services),
+        state=state,
+        state_reason=state_reason,
         services=services,
         problem=describe_trouble(troubled) if troubled else "",
         deliveries=deliveries,
         parent=clone.value.parent if clone else "",
         purpose=snapshot.state.purpose_of(name),
     )
-
-
-def _summarize_states(services: Sequence[ServiceView]) -> ServiceState:
-    """Return the state of a stack, which follows the worst state among its services."""
-    states = {view.state for view in services}
-    if ServiceState.FAILING in states:
-        return ServiceState.FAILING
-    if ServiceState.PROGRESSING in states:
-        is_any_down = any(view.is_down for view in services)
-        return ServiceState.DOWN if is_any_down else ServiceState.PROGRESSING
-    if ServiceState.STOPPED in states:
-        return ServiceState.STOPPED if len(states) == 1 else ServiceState.PARTLY_STOPPED
-    return ServiceState.HEALTHY
