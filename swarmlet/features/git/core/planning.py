@@ -250,7 +250,7 @@ class SourcePlanner:
         steps = [update]
         if status_problem and not source.status_problem:
             text = f"{source.stack} cannot post commit statuses: {status_problem}"
-            steps.append(build_activity(self._now, source.stack, text, kind=ActivityKind.ROLLOUT, is_failure=True))
+            steps.append(build_activity(self._now, source.stack, text, is_failure=True))
         if problem and not source.problem:
             text = f"{source.stack} cannot read its repository: {problem}"
             steps.append(build_activity(self._now, source.stack, text, kind=ActivityKind.ROLLOUT, is_failure=True))
