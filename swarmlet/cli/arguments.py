@@ -9,8 +9,10 @@ import typer
 from pydantic import ValidationError
 
 from swarmlet.client.calls import ModelT
+from swarmlet.client.remedies import format_with_option
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.model.quantities import BadQuantity, parse_duration_or_days_s
+from swarmlet.model.validation_faults import describe_validation_error
 
 OPTION_BY_FIELD = {
     "cap_add": "--cap-add", "client_id": "--client-id", "csr": "--csr", "duration_s": "--for (seconds)",
@@ -77,15 +79,15 @@ def translate_validation_errors() -> Iterator[None]:
     try:
         yield
     except ValidationError as error:
-        fault = error.errors()[0]
+        fault = describe_validation_error(error)
         # In the path to the invalid field, prefer a field that corresponds to a command-line option.
-        path = [part for part in fault["loc"] if isinstance(part, str)]
+        path = [part for part in fault.location if isinstance(part, str)]
         known_field = next((part for part in path if part in OPTION_BY_FIELD), None)
         last_field = path[-1] if path else ""
         field = known_field or last_field
-        why = fault["msg"].removeprefix("Value error, ").replace("Input should be", "it must be")
-        if fault["type"] == "string_pattern_mismatch":
-            why = FORMAT_HINTS.get(field, "it is malformed")
+        why = format_with_option(fault.reason, fault.attached_remedy) if fault.attached_remedy else fault.reason
+        if error.errors()[0]["type"] == "string_pattern_mismatch":
+            why = FORMAT_HINTS.get(field, why)
         raise ActionFailed("BadOption", f"{OPTION_BY_FIELD.get(field, field)}: {why}" if field else why) from None
 
 

@@ -11,6 +11,7 @@ OPTIONS = {
     "domain": "--domain",
     "force": "--force",
     "forge_url": "--forge-url",
+    "has_routes": "--no-routes",
     "options.branch": "--branch",
     "options.ca": "--ca-file",
     "options.previews.data_from": "--preview-data",
@@ -37,4 +38,6 @@ def format_option_step(remedy: Remedy) -> str:
         return ""
     if isinstance(remedy.value, str):
         return f"pass {option} {shlex.quote(remedy.value)}"
-    return f"omit {option}" if remedy.value is False else f"pass {option}"
+    # An option such as `--no-routes` sets its field to false.
+    is_omitted = remedy.value is option.startswith("--no-")
+    return f"omit {option}" if is_omitted else f"pass {option}"

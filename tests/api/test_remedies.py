@@ -29,6 +29,9 @@ PACKAGE = Path(swarmlet.__file__).parent
 FORM_SOURCES = (
     "api/problems.py",
     "features/access/routes",
+    "features/clones/requests.py",
+    "features/deployments/routes",
+    "features/deployments/undo",
     "features/git",
     "features/policies",
     "features/secrets",

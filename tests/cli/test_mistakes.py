@@ -18,7 +18,7 @@ MISTAKES = {
     "secret create db --stack shop,blog": "--stack: expected one name",
     "auth oidc map ops groups=ops --role viewer --stack shop,blog": "--stack: expected one name",
     "cluster join-token create --ttl 0s": "--ttl (seconds): it must be greater than 0",
-    "cluster join-token create --label 'a b=c'": "--label: it is malformed",
+    "cluster join-token create --label 'a b=c'": "--label: it must have at most 128 letters",
     "auth oidc set id.example.org --client-id x": "begins with https://",
     "auth oidc set https://id.example.org --client-id x --ca-file notes": "notes contains no certificate",
     "context create prod 10.0.0.1 --ca-file notes": "notes: it contains no complete PEM certificate",

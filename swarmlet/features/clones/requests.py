@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
+from swarmlet.errors import Remedy
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.stack_copies import CopyRequest, SnapshotSource, SourceCluster
 from swarmlet.model.clone_purposes import (
@@ -244,5 +245,6 @@ def _select_held(clone: StackName, specs: Mapping[str, ServiceSpec], sanitizer: 
             pending += specs[name].depends_on
     if reachable := sorted(name for name in needed if is_reachable(specs[name])):
         cause = f"its sanitizer needs {reachable[0]}, which could be reached before it has ended"
-        raise refuse(clone, f"{cause}: pass --no-routes, and allow neither ports nor networks", RefusalKind.INVALID)
+        remedy = Remedy("allow neither ports nor networks, and give the clone no routes", "has_routes", False)
+        raise refuse(clone, cause, RefusalKind.INVALID).with_remedy(remedy)
     return specs.keys() - needed

@@ -461,7 +461,7 @@ class _Rehearsal:
             self.evidence.not_checked.append(f"the records in {spec.name} (its files were compared)")
             if is_changed and not self._check:
                 cause = f"The release changes the database {spec.name}, whose records cannot be compared."
-                self.evidence.obstacles.append(f"{cause} Add a --check that reads some of them.")
+                self.evidence.obstacles.append(f"{cause} Add a check that reads some of them.")
         findings = comparison.find_abandoned_volumes(baseline.first, baseline.second, after, changed_volumes)
         self.evidence.findings += await asyncio.to_thread(list, findings)
 
@@ -504,7 +504,7 @@ class _Rehearsal:
                 return await self._blame_old_code(f"{finding.subject}: {finding.change}.")
 
         if not self._check:
-            advice = "" if self._is_update else " Add one with --check."  # an update takes no check
+            advice = "" if self._is_update else " Add a check that writes."  # an update takes no check
             return RollbackResult(reason=f"The old code starts, but no write was tried.{advice}")
         if not baseline.passes_check:
             return RollbackResult(reason="The old code starts, but it fails the check even on its own data.")

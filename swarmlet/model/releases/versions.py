@@ -162,6 +162,11 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "RestoreRecord.clone": VersionedFeature(7, "a restore into another stack"),
     "Deployment.promoted_from": VersionedFeature(7, "promotions", instead=DowngradeAction.DEFAULT),
     "Deployment.promoted_number": VersionedFeature(7, "promotions", instead=DowngradeAction.DEFAULT),
+    "CopyReport.free_inodes": VersionedFeature(7, "a disk's inodes", instead=DowngradeAction.DEFAULT),
+    "CopyReport.capacity_inodes": VersionedFeature(7, "a disk's inodes", instead=DowngradeAction.DEFAULT),
+    "CopyReport.file_count": VersionedFeature(7, "a disk's inodes", instead=DowngradeAction.DEFAULT),
+    "CopyReport.stall": VersionedFeature(7, "stalled repositories", instead=DowngradeAction.DEFAULT),
+    "DiskReading.capacity_bytes": VersionedFeature(7, "one alert for a full disk", instead=DowngradeAction.DEFAULT),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 

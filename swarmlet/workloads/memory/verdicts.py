@@ -64,7 +64,7 @@ def recall_rehearsals(
         if names and not is_own:
             origin = f"The rehearsal of deployment {verdict.deployment} has tried this {format_name_list(names)}."
             for risk in verdict.risks:
-                text = f"{origin} {risk.text} A new 'swarmlet deploy --rehearse' replaces that verdict"
+                text = f"{origin} {risk.text} A new rehearsal replaces that verdict"
                 risks.setdefault(risk.kind, risk.model_copy(update={"text": text}))
         settled = set(changes.telling).difference(_list_unsettled(changes.telling, verdict))
         settled_names = {change.service for change in settled}

@@ -123,7 +123,7 @@ def check_names_are_free(state: ClusterState, name: StackName, copies: Mapping[s
             if route.host in taken_hosts:
                 raise _refuse_sharing(name, route.host, "choose another name")
             if wildcard in taken_hosts:
-                raise _refuse_sharing(name, wildcard, "pass --no-routes")
+                raise _refuse_sharing(name, wildcard, "give the copy no routes")
 
 
 def _label_hosts(stack_label: str, hosts: Iterable[str]) -> dict[str, str]:

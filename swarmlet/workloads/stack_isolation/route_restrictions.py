@@ -17,6 +17,7 @@ from functools import cached_property
 from typing import Generic, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
+from swarmlet.errors import Remedy
 from swarmlet.model.clones import OriginalRoute, PasswordRotation, Restrictions
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import STACKS
@@ -158,8 +159,9 @@ def restrict_routes(
         for original_host in original.select_hosts(host, source_hosts[host]):
             comparison_count += len(routes) + len(original.list_routes(original_host))
             if comparison_count > COMPARISONS_MAX:
-                message = f"the copy {stack} has too many routes to compare with its original's: pass --no-routes"
-                raise AdmissionError(AdmissionRefusal("stack-copy", STACKS + stack, message))
+                message = f"the copy {stack} has too many routes to compare with its original's"
+                refusal = AdmissionRefusal("stack-copy", STACKS + stack, message)
+                raise AdmissionError(refusal).with_remedy(Remedy("give it no routes", "has_routes", False))
             _restrict_host(routes, original, original_host)
         for copied in routes:
             routes_by_service[copied.service].append(copied.route.model_copy(update={"policy": copied.policy}))

@@ -261,7 +261,7 @@ def test_image_that_was_rebuilt_under_its_name_needs_force() -> None:
         cluster.ship(mounting("app:latest").model_copy(update={"template": template}))
     plan = cluster.plan(Selector(before=2))
 
-    with pytest.raises(AdmissionError, match=r"app:latest was replaced under the same name.*--force"):
+    with pytest.raises(AdmissionError, match=r"app:latest was replaced under the same name.*force the request"):
         build_restore_start(cluster.inputs, plan)
     assert cluster.commit(build_restore_start(cluster.inputs, plan, force=True))
 
@@ -293,7 +293,7 @@ def test_restore_to_just_before_a_new_password_needs_force(cluster: RestoringClu
     risk = Risk(kind=RiskKind.CHANGES_PASSWORD, subject="postgres", text="")
     assert cluster.commit(cluster.stored(2).build_update(risks=(risk,)))
 
-    with pytest.raises(AdmissionError, match=r"may already have the password of deployment 2.*--force"):
+    with pytest.raises(AdmissionError, match=r"may already have the password of deployment 2.*force the request"):
         build_restore_start(cluster.inputs, cluster.plan(Selector(before=2)))
 
 

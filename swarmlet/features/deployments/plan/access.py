@@ -24,7 +24,7 @@ def find_lost_protection(before: ClusterState, after: ClusterState) -> Iterator[
     """Yield a risk for each service and each default middleware whose restriction routes of any stack would lose."""
     risks = []
     for opened in find_opened_routes(before, after):
-        text = f"{opened.describe()} Check for a forgotten '-f', unless you want that to be PUBLIC"
+        text = f"{opened.describe()} Check for a forgotten Compose file, unless you want that to be PUBLIC"
         risks.append(Risk(kind=RiskKind.OPENS_ACCESS, subject=opened.service, text=text))
     for bypass in find_new_bypasses(before, after):
         text = f"{bypass.describe()} The ingress needs no published port or host network, so remove that"

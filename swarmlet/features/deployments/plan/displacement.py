@@ -190,7 +190,7 @@ def _is_running(state: ClusterState, service: Service) -> bool:
 
 
 def _build_removal_risk(service: Service, origins: _Origins) -> Risk:
-    text = f"{service.id} is REMOVED, because these files lack it. Check for a forgotten '--profile' or '-f'"
+    text = f"{service.id} is REMOVED, because these files lack it. Check for a forgotten profile or Compose file"
     if not origins.is_same_project and origins.earlier_folder:
         text += f", and that this is the project that was deployed from {origins.earlier_folder}"
     return Risk(kind=RiskKind.REMOVES_SERVICES, subject=service.spec.name, text=text)

@@ -270,7 +270,7 @@ class _Restore:
         else:
             summary = (
                 f"Nothing changes. Deployment {deployment.number} has already restored {self._stack} to {data}. "
-                "To restore again, and lose the writes since, pass --again."
+                "To restore again, and lose the writes since, repeat the command as 'swarmlet restore --again'."
             )
         reply = RestoreReply(
             revision=0,

@@ -114,7 +114,8 @@ def _decide_with_risks(
 
 def _decide_repeat(deployment: Deployment, to: int, cause: str) -> Decision[StackRollbackReply]:
     stack = deployment.stack
-    summary = f"Nothing changes. {cause}. To go to another deployment of 'swarmlet history {stack}', pass --to."
+    remedy = f"To go to another deployment of its history, run 'swarmlet rollback {stack} --to NUMBER'."
+    summary = f"Nothing changes. {cause}. {remedy}"
     reply = StackRollbackReply(
         revision=0, stack=stack, number=deployment.number, to=to, is_repeat=True, summary=summary
     )

@@ -59,7 +59,7 @@ def build_snapshots(inputs: ReconcileInput, deployment: Deployment) -> list[NewO
 
 def fail_snapshot(inputs: ReconcileInput, stored: Versioned[Deployment], error: str) -> Transaction:
     """Mark a deployment for rollback because its snapshot has failed, and forget the incomplete snapshots."""
-    remedy = "so nothing was started; --no-snapshot deploys without one"
+    remedy = "so nothing was started; 'swarmlet deploy --no-snapshot' deploys without one"
     reason = f"the snapshot before the deploy has failed, {remedy}: {error}"[:REASON_CHARS_MAX]
     failed = stored.value.with_status(
         DeploymentStatus.ROLLING_BACK, inputs.now, reason=reason, snapshots={}, operations=()

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.errors import Remedy
 from swarmlet.features.backups.core.requests import build_restore_marks
 from swarmlet.features.deployments.undo import losses, rollback
 from swarmlet.features.deployments.undo.timeline import (
@@ -200,7 +201,7 @@ def require_deployment_of(point: RestorePoint) -> Deployment:
     """Return the deployment that ran on a restore point's data."""
     if point.deployment is None:
         cause = f"No saved cluster state has the deployment that ran at {format_time(point.taken_at, 'second')}"
-        remedy = "Choose a later time, or restore single volumes with --volume"
+        remedy = "Choose a later time, or restore single volumes with 'swarmlet restore --volume'"
         raise deployments.refuse(point.stack, f"cannot be restored to {point.id}. {cause}. {remedy}")
     return point.deployment
 
@@ -255,7 +256,8 @@ def build_restore_start(inputs: ReconcileInput, plan: RestorePlan, *, force: boo
     state = inputs.state
     stack = plan.deployment.stack
     if not force and (mismatch := losses.find_code_mismatch(inputs, plan.point)):
-        raise deployments.refuse(stack, f"was not restored. {mismatch} To restore the data all the same, pass --force")
+        remedy = Remedy("to restore the data all the same, force the request", "force", True)
+        raise deployments.refuse(stack, f"was not restored. {mismatch}").with_remedy(remedy)
     restores = list(_build_operations(inputs, plan, force=force))
     ids = tuple(restore.operation.id for restore in restores)
     pending = plan.deployment.with_status(DeploymentStatus.RESTORING, inputs.now, operations=ids)

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import NamedTuple
 
+from swarmlet.errors import Remedy
 from swarmlet.features.backup_records.records import (
     BackupSet,
     list_complete_sets,
@@ -190,8 +191,8 @@ def choose_restore_point(
     for point in candidates[: candidates.index(chosen)] if not selector.force else ():
         newest = f"cannot be restored to {subject}. Its newest data is from {format_time(point.taken_at, 'second')}"
         if point.is_out_of_reach:
-            remedy = f"Wait for that node, or pass --force if it is off for good. {_offer(chosen)}"
-            raise refuse(stack, f"{newest}. {point.unavailable} {remedy}")
+            forcing = Remedy("wait for that node, or force the request if it is off for good", "force", True)
+            raise refuse(stack, f"{newest}. {point.unavailable} {_offer(chosen)}.").with_remedy(forcing)
         if not point.unavailable:
             remedy = f"To restore it with the present code, run '{format_restore_command(point)}'. {_offer(chosen)}"
             raise refuse(stack, f"{newest}, but the code of that time is not known. {remedy}")
