@@ -84,7 +84,7 @@ def list_patterns(schema: object) -> Iterator[str]:
 
 def list_options(command: Any) -> Iterator[str]:
     for parameter in command.params:
-        yield from parameter.opts
+        yield from (*parameter.opts, *parameter.secondary_opts)
     for name in command.list_commands(None) if hasattr(command, "list_commands") else ():
         yield from list_options(command.get_command(None, name))
 
