@@ -11,6 +11,7 @@ exhaust memory or time.
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 
 import yaml
 
@@ -49,6 +50,8 @@ _MERGE_TAGS = {tag.value: tag for tag in (MergeTag.RESET, MergeTag.OVERRIDE)}
 _COLLECTION_TAGS = frozenset({"!", _YAML_TAG + "seq", _YAML_TAG + "map"})
 _INVISIBLE_LAYOUT = re.compile(rf"(?m)^ *(?:- +)?(?:-|[\w.-]+:)?{INVISIBLE}")
 """Matches a line up to an invisible character in its indentation, or in place of the space after a dash or a key."""
+_AFTER_VALUE = re.compile(r"\s*(?:$|[,\]}])|\s+#")
+"""Matches what can follow a value on its line. A quote before anything else was meant to open a text."""
 # libyaml is about twenty times faster and ships in PyYAML's wheels. The pure Python loader is equivalent.
 _Loader: type[yaml.SafeLoader] | type[yaml.CSafeLoader] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
@@ -73,7 +76,8 @@ def parse_yaml_tree(text: str, filename: str) -> Node:
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         place = _place(filename, mark.line, mark.column) if mark else SourceLocation(filename, 1, 1)
-        raise _find_invisible_layout(text, place) or ComposeError(place, "", _syntax_message(error)) from error
+        cause = _find_unclosed_quote(text, error, place) or _find_invisible_layout(text, place)
+        raise cause or ComposeError(place, "", _syntax_message(error)) from error
     except (yaml.reader.ReaderError, UnicodeEncodeError) as error:
         message = "a character that YAML does not allow, remove it (or write it as an escape in double quotes)"
         raise ComposeError(_locate_forbidden_character(text, filename), "", message) from error
@@ -206,6 +210,31 @@ def _reject_invisible_layout(node: Node) -> None:
     """Raise `ComposeError` if unquoted text at the start of a line was meant as indentation, a key or a list item."""
     if isinstance(node, Scalar) and node.plain and not node.text.isascii() and _INVISIBLE_LAYOUT.match(node.text):
         raise _refuse_invisible_layout(node.place, node.text)
+
+
+def _find_unclosed_quote(text: str, error: yaml.MarkedYAMLError, place: SourceLocation) -> ComposeError | None:
+    """Return the error about a quote that explains a syntax error at `place`, if there is one.
+
+    A quoted text may have several lines, so the parser reads on to the next quote, or to the end of the file.
+    """
+    start = None
+    if error.context == "while scanning a quoted scalar":
+        start = error.context_mark
+    lines = text.split("\n")
+    with suppress(yaml.MarkedYAMLError):
+        for token in yaml.scan(text, Loader=_Loader):
+            if token.start_mark.line >= place.line:
+                break
+            is_quoted = isinstance(token, yaml.ScalarToken) and token.style in ("'", '"')
+            if not is_quoted or token.start_mark.line == token.end_mark.line or token.end_mark.line >= len(lines):
+                continue
+            if not _AFTER_VALUE.match(lines[token.end_mark.line], token.end_mark.column):
+                start = token.start_mark
+                break
+    if start is None:
+        return None
+    message = "not valid YAML (this quote is never closed), write the closing quote"
+    return ComposeError(_place(place.filename, start.line, start.column), "", message)
 
 
 def _find_invisible_layout(text: str, place: SourceLocation) -> ComposeError | None:

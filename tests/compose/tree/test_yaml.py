@@ -146,3 +146,12 @@ def test_a_long_text_used_by_many_aliases_is_limited() -> None:
     text = "x-t: &t " + "x" * 500_000 + "\nx-u: [" + ", ".join(["*t"] * 20) + "]\nservices: {web: {image: x}}\n"
 
     assert "characters once aliases are expanded" in parse_error(text).message
+
+
+@pytest.mark.parametrize("quote", ["'", '"'])
+@pytest.mark.parametrize("last_line", ["  c: 3", "  c: Q3Q", "  c: [Q3Q, Q4Q]", "  c:\n    - Q80:80Q"])
+def test_an_unclosed_quote_is_reported_where_it_opens(quote: str, last_line: str) -> None:
+    text = f"x:\n  long: Qtwo\n    linesQ # fine\n  a: Qopen\n  b: 2\n{last_line}\n".replace("Q", quote)
+
+    with pytest.raises(ComposeError, match=r"^compose.yaml:4:6: not valid YAML \(this quote is never closed\)"):
+        yaml_parser.parse_yaml_tree(text, "compose.yaml")
