@@ -32,6 +32,10 @@ SOUNDS_SECRET = re.compile(
     r"(?i)pass|pwd|secret|token|credential|private|auth|salt|api[-_]?key|keys?(?![a-z])|(?<![a-z])pin$"
 )
 """Matches part of the name of a variable or label whose value is probably a credential."""
+_SOUNDS_LIKE_HOST = re.compile(r"(?i)(?:^|_)(?:host(?:name)?|domain|site|origin|url|server(?:_name)?|fqdn)s?$")
+_ORIGIN = r"(?:https?://)?(?:[a-z0-9-]{1,24}\.){1,6}[a-z]{2,24}(?::[0-9]{1,5})?/?"
+_HOSTS = re.compile(rf"{_ORIGIN}(?:[, ]{_ORIGIN}){{0,20}}")
+"""Matches host names and origins. A login, a path, a query or a long label could hold a credential."""
 SECRET_CHARS_MIN = 4
 """The shortest line or encoding of a secret that is searched for. Shorter strings would match by chance."""
 BASE64_CHARS_MIN = 8
@@ -325,13 +329,15 @@ def label_variables(variables: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Return the placeholder `${NAME}` for each value that a redactor should hide, given names and values.
 
     A short value, a number or a plain word is left out unless its name sounds secret: `HOST=database` must not garble
-    'database is full'.
+    'database is full'. So is a bare host name or origin in a variable that is named like one.
     """
     labels = {}
     for name, value in variables:
         label = "${" + name[:NAME_CHARS_MAX].replace("\n", " ") + "}"
         if SOUNDS_SECRET.search(name):
             texts = [value.strip()]
+        elif _SOUNDS_LIKE_HOST.search(name) and _HOSTS.fullmatch(value):
+            texts = []
         else:
             texts = [line for line in _split_lines(value) if not _ORDINARY_WORD.fullmatch(line)]
         for text in texts:

@@ -92,3 +92,22 @@ async def test_t6_12_published_statuses_hold_no_secrets_or_terminal_codes() -> N
 
     messages = " ".join(status.message for _, status in node.published if status)
     assert "can't reach db://u:${PASSWORD}@db" in messages and "hunter2" not in messages
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "is_shown"),
+    [
+        ("SITE", "shop.example.org", True),
+        ("PUBLIC_URL", "https://shop.example.org:8443/", True),
+        ("ALLOWED_HOSTS", "shop.example.org,www.example.org", True),
+        ("DATABASE_URL", "postgres://app:hunter22@db.example.org", False),
+        ("WEBHOOK_URL", "https://hooks.example.org/T0/b1", False),
+        ("TRACKER_URL", "https://0123456789abcdef0123456789abcdef.example.org", False),
+        ("SECRET_HOST", "hidden.example.org", False),
+        ("DB_PW", "correct.horse", False),
+    ],
+)
+def test_a_host_name_stays_visible_unless_it_could_hold_a_credential(name: str, value: str, is_shown: bool) -> None:
+    line = f"bad coupon for {value}"
+
+    assert (TaskOutputFilter({name: value}, []).redact_lines(line) == line) is is_shown
