@@ -3,6 +3,8 @@
 import http.client
 import io
 import math
+import os
+import re
 import socket
 import time
 from collections.abc import Callable, Generator, Iterator
@@ -14,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarmlet.api.endpoint import TIMEOUT_S, BodyT, Endpoint, QueryT, ReplyT
 from swarmlet.api.queries import LossQuery
-from swarmlet.api.schema import JSON_LINES
+from swarmlet.api.schema import JSON_LINES, USER_HEADER
 from swarmlet.client.calls import ApiRequest, build_request, parse_reply, parse_response, split_lines
 from swarmlet.client.errors import NotAnAgentError
 from swarmlet.client.failover import (
@@ -130,6 +132,8 @@ class ApiClient(BaseApiClient):
         attempts = FailoverAttempts(request, self._discovery_failures, self._failed_at)
         for address in attempts.sort_by_last_failure(self.addresses):
             is_connected = False
+            is_socket = address.socket_path is not None or address.ssh is not None
+            headers = {**_claim_user_name(), **request.headers} if is_socket else request.headers
             with ExitStack() as opened:
                 try:
                     connection = opened.enter_context(closing(self._connection(address)))
@@ -144,7 +148,7 @@ class ApiClient(BaseApiClient):
                     # Send the request. While the response is delayed, the response class checks that the agent is
                     # alive.
                     with self._while_waiting(f"{address.text} has not responded yet"):
-                        connection.request(request.method, request.target, request.content, request.headers)
+                        connection.request(request.method, request.target, request.content, headers)
                         connection.response_class = partial(  # type: ignore[assignment]
                             _SlowTolerantResponse, request, partial(self._is_alive, address)
                         )
@@ -183,6 +187,12 @@ class ApiClient(BaseApiClient):
             return http.client.HTTPConnection(address.host, address.port, timeout=TIMEOUT_S)
         context = self._tls.context(address.host, address.port, TIMEOUT_S)
         return http.client.HTTPSConnection(address.host, address.port, timeout=TIMEOUT_S, context=context)
+
+
+def _claim_user_name() -> dict[str, str]:
+    """Return the header that names the person behind a shared account such as root, for the history."""
+    name = os.environ.get("SUDO_USER") or os.environ.get("USER") or os.environ.get("LOGNAME", "")
+    return {USER_HEADER: name} if re.fullmatch(r"[!-~]+", name) else {}
 
 
 class _SlowTolerantResponse(http.client.HTTPResponse):

@@ -118,7 +118,10 @@ class Principal(Struct, frozen=True):
     """An authenticated user or program."""
 
     name: str
-    """Prefixed with the authentication method: `unix:0`, `token-file`, `token:ci`, `certificate:ada`."""
+    """Prefixed with the authentication method: `unix:root`, `token-file`, `token:ci`, `certificate:ada`.
+
+    A name in parentheses, as in `unix:root (ada)`, is only the client's claim.
+    """
     grants: tuple[AccessGrant, ...]
     expires_at: float | None = None
     credential: str = ""
@@ -160,6 +163,11 @@ class Principal(Struct, frozen=True):
     def _is_granted(self, permission: Permission, stack: str | None) -> bool:
         """Return whether any grant gives the permission on the stack, ignoring the rule for unsanitized clones."""
         return any(grant.has_permission(permission) and grant.covers_stack(stack) for grant in self.grants)
+
+
+def strip_claim(name: str) -> str:
+    """Return the authenticated part of a principal's name. Compare that wherever another name would allow more."""
+    return name.partition(" (")[0] if name.startswith("unix:") else name
 
 
 class CredentialKind(StrEnum):

@@ -91,7 +91,7 @@ def guestbook() -> Iterator[GuestbookProject]:
 def test_the_server_refuses_the_rights_of_the_socket(guestbook: GuestbookProject) -> None:
     refused = guestbook.cluster.agents[0].cli("mcp", check=False)
 
-    assert refused.returncode == 1 and "must not act as unix:0" in refused.stderr
+    assert refused.returncode == 1 and "must not act as unix:root" in refused.stderr
 
 
 async def test_without_write_it_can_read_everything_and_change_nothing(guestbook: GuestbookProject) -> None:

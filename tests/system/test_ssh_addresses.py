@@ -187,10 +187,10 @@ def test_sudoers_rule_admits_a_user_who_is_then_named_in_the_audit_log(one: Clus
         cli("--context", "lab", "auth", "token", "from-ssh", "--role", "viewer", env=lab.environment)
 
         records = one.agents[0].get(f"/v1/audit?source=ssh:{USER}")["items"]
-        assert {(record["who"], record["source"]) for record in records} == {("unix:0", f"ssh:{USER}")}
+        assert {(record["who"], record["source"]) for record in records} == {(f"unix:root ({USER})", f"ssh:{USER}")}
 
 
 @pytest.mark.usefixtures("sshd_log")
 async def test_dashboard_opens_through_a_tunnel_without_an_open_api_port() -> None:
     with a_tunnel() as link:
-        await check_tunnel(link, "unix:0")
+        await check_tunnel(link, "unix:root")

@@ -155,7 +155,9 @@ class Authenticator:
 
     async def authenticate_login(self, caller: ApiCaller, login: BrowserLogin) -> Principal:
         """Return the principal of the credential behind a dashboard login. Raises `Unauthenticated`."""
-        caller_at_login = replace(caller, certificate=login.certificate, user=login.user)
+        caller_at_login = replace(
+            caller, certificate=login.certificate, user=login.user, claimed_name=login.claimed_name
+        )
         return await self._authenticate_credential(caller_at_login, login.authorization)
 
     def find_authorization(self, headers: Mapping[str, str]) -> str | None:
@@ -192,7 +194,7 @@ class Authenticator:
             )
         elif caller.user is not None:
             # Root on a worker must not control the whole cluster, so only a voter's local user is an admin.
-            principal = Principal(f"unix:{caller.user}", VIEWER if self._agent.is_worker() else ADMIN)
+            principal = Principal(caller.name_unix_user(), VIEWER if self._agent.is_worker() else ADMIN)
         else:
             raise Unauthenticated("this request needs a credential", AUTHENTICATION_HINT)
         # Host clock: the later time counts, so that neither a slow host nor a slow leader extends a credential.

@@ -71,6 +71,8 @@ class BrowserLogin(Struct, frozen=True):
     origin: str = ""
     """The `Origin` header of the login, which later requests must match. `Host` is not used: proxies rewrite it."""
     renewal: TokenRenewal | None = None
+    claimed_name: str = ""
+    """See `ApiCaller.claimed_name`."""
 
 
 class _Record(Struct, frozen=True):

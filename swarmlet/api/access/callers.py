@@ -6,6 +6,7 @@ DNS rebinding. Cross-origin requests are rejected on every connection, because a
 
 import asyncio
 import ipaddress
+import pwd
 import re
 import socket
 import struct
@@ -15,8 +16,10 @@ from weakref import WeakSet
 
 from aiohttp import web
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmlet.api.relay import CALLER_PREFIX
+from swarmlet.api.schema import USER_HEADER
 from swarmlet.cluster.transport.listener import IPV4_MAPPED
 from swarmlet.cluster.transport.sockets import borrow_socket
 
@@ -24,6 +27,8 @@ PEER_CREDENTIALS = struct.Struct("iII")
 """`struct ucred` of Linux: process, user, group."""
 RELAY_ADDRESS = re.compile(re.escape(CALLER_PREFIX) + rb"\w+/([\w.@-]{1,32})")
 """Matches the socket address of the ssh relay: its prefix, a random part, and the ssh user's name."""
+CLAIMED_NAME = re.compile(r"[\w.@-]{1,32}", re.ASCII)
+"""Without a colon or a space, a claim cannot look like another principal."""
 
 
 class ApiCaller(Struct, frozen=True):
@@ -43,6 +48,21 @@ class ApiCaller(Struct, frozen=True):
     """True if the request crossed a network unencrypted."""
     is_paced: bool = False
     """True for the dashboard's watches, which the agent paces itself. They are exempt from the rate limit."""
+    claimed_name: str = ""
+    """The person that a client of the Unix socket says it acts for, as behind ssh or sudo."""
+
+    def with_claim(self, headers: Mapping[str, str]) -> "ApiCaller":
+        """Return the caller with the name that a request claims. Only the Unix socket has shared accounts."""
+        name = headers.get(USER_HEADER, "")
+        if self.user is None or not CLAIMED_NAME.fullmatch(name) or name == _find_account_name(self.user):
+            return self
+        return replace(self, claimed_name=name)
+
+    def name_unix_user(self) -> str:
+        """Return the account that the kernel reports, followed by any other name that is claimed, in parentheses."""
+        assert self.user is not None, "only a client of the Unix socket has an account"
+        account = _find_account_name(self.user)
+        return f"unix:{account}" if self.claimed_name in ("", account) else f"unix:{account} ({self.claimed_name})"
 
     @classmethod
     def from_transport(cls, transport: asyncio.BaseTransport) -> "ApiCaller":
@@ -62,7 +82,8 @@ class ApiCaller(Struct, frozen=True):
             # The name can be trusted, because only root and the agent's user may use this socket.
             relay = RELAY_ADDRESS.fullmatch(peer_address) if isinstance(peer_address, bytes) else None
             _, user, _ = PEER_CREDENTIALS.unpack(credentials)
-            return cls(f"ssh:{relay[1].decode()}" if relay else "unix", user=user)
+            ssh_user = relay[1].decode() if relay else ""
+            return cls(f"ssh:{ssh_user}" if ssh_user else "unix", user=user, claimed_name=ssh_user)
 
         address = transport.get_extra_info("peername")
         tls = transport.get_extra_info("ssl_object")
@@ -100,6 +121,14 @@ def check_fetch_site(headers: Mapping[str, str]) -> None:
     """Raise `HTTPForbidden` for a request from another site's page, even without `Origin`, as for an image."""
     if headers.get("Sec-Fetch-Site") in ("cross-site", "same-site"):
         raise web.HTTPForbidden(text="the API does not accept cross-site requests")
+
+
+@lru_cache(8)
+def _find_account_name(user: int) -> str:
+    try:
+        return pwd.getpwuid(user).pw_name
+    except KeyError:
+        return str(user)
 
 
 @lru_cache(256)

@@ -32,11 +32,11 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     """Authenticate, rate-limit and authorize a request, then call its handler."""
     if request.transport is None:
         raise ConnectionResetError
-    caller = ApiCaller.from_transport(request.transport)
+    caller = ApiCaller.from_transport(request.transport).with_claim(request.headers)
     request[CALLER] = caller
     if request.task in request.app[TUNNELS]:
         # The CLI has handed this connection to a browser, which must not inherit the CLI's identity.
-        caller = replace(caller, user=None, certificate=None)
+        caller = replace(caller, user=None, certificate=None, claimed_name="")
         request[CALLER] = caller
 
     requirement = get_requirement(request.match_info.handler)

@@ -51,7 +51,8 @@ def _build_view(snapshot: ClusterSnapshot, source: GitSource, stack: str, attemp
         view.state = "failing"
 
     if stack == source.stack:
-        causes = [cause for cause in (source.paused, source.problem) if cause]
+        pause = source.paused and f"{source.paused}, so pushes are ignored until it is resumed"
+        causes = [cause for cause in (pause, source.problem) if cause]
         view.remarks = [*causes, *view.remarks]
         if source.status_problem and not source.paused:
             view.remarks.append(f"commit statuses cannot be posted: {source.status_problem}")

@@ -18,6 +18,7 @@ from swarmlet.cluster.audit import log
 from swarmlet.cluster.audit.records import AuditQuery
 from swarmlet.main.features import load_routes
 from swarmlet.model.transaction import Transaction
+from tests.api.access.access_builders import a_guarded_api
 from tests.api.api_builders import TOKEN, a_single_node_agent, add_backup_recipient, an_api_app
 from tests.cluster.in_process_nodes import until
 
@@ -138,3 +139,9 @@ async def test_a_follower_gets_each_record_once(api: aiohttp.ClientSession, quer
             seen += [item["target"][-3:] for item in json.loads(await stream.content.readline())["items"]]
 
     assert seen == desired
+
+
+@pytest.mark.parametrize(("role", "status"), [("viewer", 403), ("deployer", 403), ("operator", 200), ("admin", 200)])
+async def test_operators_and_admins_read_the_log(tmp_path: Path, role: str, status: int) -> None:
+    async with a_guarded_api(tmp_path) as api:
+        assert (await api.ask(await api.issue(role), "GET /v1/audit"))[0] == status
