@@ -25,9 +25,11 @@ from swarmlet.api.anonymous import AnonymousClients
 from swarmlet.api.authorization import PRINCIPAL, HandlerT
 from swarmlet.api.problems import RETRY_AFTER_S
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
+from swarmlet.cluster.transport import CannotListen
 from swarmlet.cluster.transport.accepting import COSTLY_BATCH_MAX, Acceptor, peek_first_bytes
 from swarmlet.cluster.transport.listener import IPV4_MAPPED
-from swarmlet.cluster.transport.sockets import reject_connection
+from swarmlet.cluster.transport.sockets import open_listener, reject_connection
+from swarmlet.model.observed import Address
 
 REQUEST_TIMEOUT_S = 30.0
 IDLE_TIMEOUT_S = 75.0
@@ -67,6 +69,23 @@ class ApiListener:
     def open(self) -> None:
         """Start accepting connections."""
         self._acceptor = Acceptor(self._listener, self._on_accepted, COSTLY_BATCH_MAX)
+
+    def move(self, old: Address, new: Address) -> None:
+        """Listen on another address. Established connections stay. Raises `CannotListen`, and is then back at `old`."""
+        was_open = self._acceptor is not None
+        if self._acceptor is not None:
+            self._acceptor.close()
+        # A port cannot be bound on all addresses and on one of them at once.
+        self._listener.close()
+        try:
+            self._listener = open_listener(new)
+        except CannotListen:
+            self._listener = open_listener(old)
+            raise
+        finally:
+            self._acceptor = None
+            if was_open and self._listener.fileno() >= 0:
+                self.open()
 
     async def close(self) -> None:
         """Stop accepting connections. Established ones are left for the HTTP server to close."""

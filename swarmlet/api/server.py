@@ -37,8 +37,10 @@ from swarmlet.api.call import VIEW_LOCK
 from swarmlet.api.connections import IDLE_TIMEOUT_S, ApiListener, body_middleware
 from swarmlet.api.problems import NODE_NAME, problem_middleware
 from swarmlet.api.routes import ROUTES, Routes
+from swarmlet.cluster.transport.listener import IPV4_MAPPED
 from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.model.observed import Address
+from swarmlet.model.spec import WILDCARD_ADDRESSES
 
 BODY_BYTES_MAX = 4 * 1024 * 1024
 LOCAL_CONNECTIONS_MAX = 256
@@ -101,6 +103,32 @@ def create_api_app(
     return app
 
 
+class ApiPort:
+    """The API's TCP port, which can move between loopback and all addresses while it serves."""
+
+    def __init__(self, listener: ApiListener, address: Address, server: web.Server) -> None:
+        self._listener = listener
+        self._server = server
+        self.address = address
+
+    def move(self, address: Address) -> None:
+        """Accept connections at another address from now on. Raises `CannotListen`."""
+        self._listener.move(self.address, address)
+        self.address = address
+
+    def drop_other_connections(self) -> None:
+        """End the connections that were accepted at an address on which the port no longer listens."""
+        if self.address.host in WILDCARD_ADDRESSES:
+            return
+        for connection in self._server.connections:
+            transport = connection.transport
+            local_address = transport.get_extra_info("sockname") if transport else None
+            # The Unix socket and forwarded requests have no such address.
+            is_tcp = isinstance(local_address, tuple)
+            if transport and is_tcp and local_address[0].removeprefix(IPV4_MAPPED) != self.address.host:
+                transport.abort()
+
+
 @asynccontextmanager
 async def serve_api(
     app: web.Application,
@@ -143,6 +171,7 @@ async def serve_api(
 
     try:
         listeners.append(ApiListener(open_listener(listen), runner.server, account, memory, app[AUTHENTICATOR]))
+        app[AGENT].provide(ApiPort(listeners[0], listen, runner.server))
         if unix is not None:
             unix_quota = DescriptorQuota("local API clients", LOCAL_CONNECTIONS_MAX)
             listeners.append(

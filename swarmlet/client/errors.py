@@ -27,7 +27,8 @@ class NoAgentError(SwarmletError):
         """
         summary = "no agent responded in time" if was_slow else "cannot connect to any agent"
         next_step = (
-            f"check that the agent is running, and that {ADDRESS_VARIABLE} or the context matches its api.listen"
+            f"check that the agent is running, and that {ADDRESS_VARIABLE} or the context matches its api.listen; "
+            "other machines need the cluster setting api.public"
         )
         if was_distrusted:
             next_step = "was the credential issued by this cluster, after its last restore?"

@@ -5,6 +5,7 @@ from swarmlet.model.texts import PublicName, PublicSetting
 
 SETTINGS = "settings/"
 SET_COMMAND = "swarmlet cluster settings set"
+OPEN_API_COMMAND = f"{SET_COMMAND} api.public=true"
 ENABLE_ACME = f"'{SET_COMMAND} ingress.acme.email=ADDRESS' enables Let's Encrypt"
 
 

@@ -1,23 +1,30 @@
 """The HTTP API: its listeners, its TLS certificate, and forwarding from workers to voters."""
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 
 from typing_extensions import override
 
-from swarmlet.agent.component import AgentComponent
+from swarmlet._util.waiting import wait_for_event
+from swarmlet.agent.component import AgentComponent, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.access.browser_sessions import SESSIONS_FILE
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.connections import REQUEST_TIMEOUT_S
 from swarmlet.api.routes import Routes
-from swarmlet.api.server import create_api_app, serve_api
+from swarmlet.api.server import ApiPort, create_api_app, serve_api
 from swarmlet.cluster.identity.api_certificates import ApiCertificates
+from swarmlet.cluster.transport import CannotListen
 from swarmlet.model.spec import WILDCARD_ADDRESSES
 from swarmlet.node.config import Config
 
 LOCAL_NAMES = ("localhost", "127.0.0.1", "::1")
+REBIND_INTERVAL_S = 10.0
+CLOSING_GRACE_S = 1.0
+"""How long other machines stay connected after the API is closed, so that the request that closes it gets a reply."""
 
 
 class ApiComponent(AgentComponent):
@@ -33,6 +40,10 @@ class ApiComponent(AgentComponent):
     ) -> None:
         self._config = config
         self._cluster = cluster
+        self._agent = agent
+        self._wanted_address = config.api.listen
+        self._address_changed = asyncio.Event()
+        self._listen_problems: list[str] = []
         issuer = ApiCertificates(
             cluster.consensus, cluster.network, cluster.trust, cluster.vault, self._own_names, cluster.address_of
         )
@@ -54,7 +65,40 @@ class ApiComponent(AgentComponent):
 
     @override
     def problems(self) -> list[str]:
-        return self._tls.problems()
+        return self._tls.problems() + self._listen_problems
+
+    @override
+    def gossiped_problems(self) -> list[str]:
+        return self._listen_problems
+
+    @override
+    def configure(self, config: Config) -> None:
+        self._wanted_address = config.api.listen
+        self._address_changed.set()
+
+    @override
+    def loops(self) -> list[Loop]:
+        return [self._follow_address]
+
+    async def _follow_address(self) -> None:
+        """Move the TCP port whenever `api.public` changes its address, until cancelled."""
+        port = self._agent.get(ApiPort)
+        while True:
+            self._address_changed.clear()
+            self._listen_problems = []
+            if port.address != self._wanted_address:
+                try:
+                    port.move(self._wanted_address)
+                except CannotListen as error:
+                    self._listen_problems = [f"the API does not follow api.public: {error}"]
+                    await wait_for_event(self._address_changed, REBIND_INTERVAL_S)
+                    continue
+                # A client that has connected but sent nothing is known to the server only once it does.
+                for delay_s in (CLOSING_GRACE_S, REQUEST_TIMEOUT_S):
+                    await wait_for_event(self._address_changed, delay_s)
+                    port.drop_other_connections()
+                continue
+            await self._address_changed.wait()
 
     def _own_names(self) -> list[str]:
         """Return the host names and IP addresses that the API's TLS certificate must cover."""

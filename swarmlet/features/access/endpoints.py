@@ -8,6 +8,7 @@ from swarmlet.api.schema import JSON, JSON_LINES, ApiRootsView
 from swarmlet.cluster.audit.records import TEXT_LENGTH_MAX, AuditOutcome
 from swarmlet.features.access.schema.audit import AuditView
 from swarmlet.features.access.schema.credentials import (
+    ApiAddressesView,
     ClientCertificateRequest,
     CredentialRequest,
     CredentialView,
@@ -58,6 +59,7 @@ class AuditLogQuery(Query):
 WHOAMI = Endpoint("GET /v1/whoami", in_any_stack(Permission.READ), reply=WhoAmIView)
 GET_CA_ROOTS = Endpoint("GET /v1/access/roots", ANONYMOUS, query=RootsQuery, reply=ApiRootsView)
 LIST_CREDENTIALS = Endpoint("GET /v1/access/credentials", in_cluster(Permission.ADMINISTER), reply=list[CredentialView])
+GET_API_ADDRESSES = Endpoint("GET /v1/access/addresses", in_cluster(Permission.ADMINISTER), reply=ApiAddressesView)
 ISSUE_TOKEN = Endpoint(
     "POST /v1/access/tokens",
     in_cluster(Permission.ADMINISTER),

@@ -23,6 +23,7 @@ CLUSTER_SCOPES = (
     "scheduling", "store", "scanning", "logs", "alerts.disk_hours", "proxy.dynamic_ports", "proxy.drain_s",
     "ingress.acme", "ingress.nodes", "ingress.http_port", "ingress.https_port", "ingress.trusted_proxies",
     "ingress.internal_networks", "ingress.access_log", "ingress.domain", "ingress.dns_hosts", "updates", "backups",
+    "api.public",
 )  # fmt: skip
 """The sections and single keys that the cluster stores. Agent components apply them in their `configure` methods."""
 PLACEHOLDER_NODE = 'name = "new"\naddress = "192.0.2.1"\ndata_dir = "/var/lib/swarmlet"'

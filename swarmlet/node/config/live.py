@@ -16,6 +16,7 @@ from msgspec import MsgspecError, Struct, json
 from swarmlet._util.atomic_file import write_atomically
 from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.raft.state_machine import ClusterStateReplica
+from swarmlet.model.observed import Address
 from swarmlet.model.settings import SETTINGS
 from swarmlet.model.state import ClusterState
 from swarmlet.node.config import cluster_keys
@@ -138,6 +139,8 @@ def _merge_settings(file_config: Config, applied: AppliedSettings | None) -> tup
             problems.append(f"this version does not understand the cluster setting {key}: upgrade this node")
 
     config = cluster_keys.replace_values(file_config, parsed)
+    if config.api.public and "listen" not in file_config.api.model_fields_set:
+        config = _open_api(config)
     problems += [f"with the cluster's settings, {key} {message}" for key, message in find_rule_violations(config)]
     if overridden := _find_overridden(file_config, config):
         problems.append(
@@ -145,6 +148,13 @@ def _merge_settings(file_config: Config, applied: AppliedSettings | None) -> tup
             f"and restart the agent, or adopt this node's choice with: {cluster_keys.format_set_command(overridden)}"
         )
     return config, problems
+
+
+def _open_api(config: Config) -> Config:
+    """Return a configuration whose API listens on all addresses. An IPv4 node stays closed over IPv6."""
+    has_ipv6_peers = any(":" in address.host for address in (config.address, config.advertise) if address)
+    listen = Address("::" if has_ipv6_peers else "0.0.0.0", config.api.listen.port)  # nosec B104 # an admin's choice
+    return config.model_copy(update={"api": config.api.model_copy(update={"listen": listen})})
 
 
 def _find_overridden(file_config: Config, effective: Config) -> Mapping[str, str]:

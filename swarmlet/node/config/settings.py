@@ -50,6 +50,8 @@ class ApiSettings(ConfigSection):
 
     listen: values.ApiAddress = Address("127.0.0.1", API_PORT)
     """IP address and port of the HTTP API. Requests need credentials, and remote requests also need TLS."""
+    public: bool = False
+    """Open the API to other machines: every node that does not set `listen` then listens on all its addresses."""
     unix: values.SocketPath = Field(default=DERIVED, examples=["/var/lib/swarmlet/api.sock"])
     """Unix socket on which the API also listens, for root and the agent's user.
 

@@ -23,6 +23,7 @@ from swarmlet.client.contexts import LOCAL, SavedLogin, edit_contexts, read_cont
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.features.access.commands import audit, oidc
 from swarmlet.features.access.commands.context import context_view
+from swarmlet.features.access.commands.opening import preparing_api
 from swarmlet.features.access.commands.role_options import PermissionsOption, RoleOption, StacksOption
 from swarmlet.features.access.endpoints import (
     GET_CA_ROOTS,
@@ -144,7 +145,10 @@ def token(
     ttl: TtlOption = "720h",
     _dry_run: DryRunOption = False,
 ) -> None:
-    """Create an API token for SWARMLET_TOKEN. It is printed only once."""
+    """Create an API token for SWARMLET_TOKEN. It is printed only once.
+
+    If the API is closed to other machines, this offers to open it, or says how.
+    """
     request = build_validated_request(
         schema.CredentialRequest,
         name=name,
@@ -153,8 +157,10 @@ def token(
         permissions=permissions,
         ttl_s=parse_duration_s(ttl),
     )
-    issued = connect().call(ISSUE_TOKEN, body=request)
-    print_result(issued, issued.credential)
+    client = connect()
+    issued = client.call(ISSUE_TOKEN, body=request)
+    with preparing_api(client, "token"):
+        print_result(issued, issued.credential)
     if not is_machine_readable():
         print(f"the token of {name} expires at {format_time(issued.expires_at)}", file=sys.stderr)
 
@@ -172,8 +178,10 @@ def certificate(
     """Sign and print a client certificate for SWARMLET_CERT_FILE."""
     fields = {"name": name, "role": role, "stacks": stacks, "permissions": permissions, "ttl_s": parse_duration_s(ttl)}
     request = build_validated_request(schema.ClientCertificateRequest, csr=read_text(csr), **fields)
-    issued = connect().call(ISSUE_CLIENT_CERTIFICATE, body=request)
-    print_result(issued, issued.credential.splitlines())
+    client = connect()
+    issued = client.call(ISSUE_CLIENT_CERTIFICATE, body=request)
+    with preparing_api(client, "certificate"):
+        print_result(issued, issued.credential.splitlines())
 
 
 @app.command("rm")

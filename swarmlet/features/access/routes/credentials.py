@@ -18,6 +18,7 @@ from swarmlet.cluster.pki.roots import list_root_cas
 from swarmlet.features.access import endpoints
 from swarmlet.features.access.endpoints import RootsQuery
 from swarmlet.features.access.schema.credentials import (
+    ApiAddressesView,
     ClientCertificateRequest,
     CredentialRequest,
     CredentialView,
@@ -26,9 +27,11 @@ from swarmlet.features.access.schema.credentials import (
 )
 from swarmlet.model.access import CREDENTIALS, AccessGrant, Credential, CredentialKind, Permission
 from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.observed import Address
 from swarmlet.model.state import ClusterState
 from swarmlet.model.token_formats import API_TOKEN_PREFIX
 from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.node.config.rules import is_loopback, is_wildcard
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind, not_found_error
 
 SECRET_BYTES = 32
@@ -68,6 +71,21 @@ def list_credentials(snapshot: ClusterSnapshot, _call: Call) -> list[CredentialV
         credential = stored.value
         views.append(CredentialView.from_sources(credential, credential.grant, is_outdated=name in outdated))
     return views
+
+
+@routes.view(endpoints.GET_API_ADDRESSES)
+def list_api_addresses(snapshot: ClusterSnapshot, call: Call) -> ApiAddressesView:
+    """Return the addresses at which other machines can use a credential."""
+    view = ApiAddressesView(is_public=call.agent.config.current.api.public, addresses=[], closed_voters=[])
+    for voter in sorted(snapshot.voters, key=snapshot.node_name):
+        node = snapshot.observed.nodes.get(voter)
+        listen = node.facts.api_listen if node and node.facts else None
+        if node is None or listen is None or is_loopback(listen.host):
+            view.closed_voters.append(snapshot.node_name(voter))
+        else:
+            host = node.address.host if is_wildcard(listen.host) else listen.host
+            view.addresses.append(str(Address(host, listen.port)))
+    return view
 
 
 @routes.handle(endpoints.ISSUE_TOKEN)

@@ -66,6 +66,17 @@ class IssuedCredential(CredentialView):
     """The token, or the certificate in PEM. The cluster stores only its digest."""
 
 
+class ApiAddressesView(ApiModel):
+    """Where other machines can reach the API."""
+
+    is_public: bool
+    """The cluster setting `api.public`."""
+    addresses: list[str]
+    """For `SWARMLET_ADDR`: the voters that listen on the network. Workers are left out, since they would see tokens."""
+    closed_voters: list[str]
+    """The names of the voters that listen only on loopback, or have not said where they listen."""
+
+
 class WhoAmIView(ApiModel):
     """The caller's name, roles and credential expiry."""
 

@@ -37,6 +37,7 @@ from swarmlet.features.projects.commands.names import find_project, require_proj
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.git import FollowOptions, PreviewOptions
 from swarmlet.model.quantities import format_duration
+from swarmlet.model.settings import OPEN_API_COMMAND
 
 app = typer.Typer(name="git", no_args_is_help=True, help="Deploy a stack after each push to a Git branch.")
 COMMAND = "'SERVICE COMMAND'"
@@ -282,7 +283,7 @@ def _format_setup(stack: str, reply: FollowReply) -> Iterator[str]:
     if reply.webhook_url:
         yield f"To deploy without delay, add a webhook to {reply.webhook_url}"
     else:
-        yield f"To deploy without delay, open the API with 'api.listen', and add a webhook to its {reply.webhook_path}"
+        yield f"To deploy without delay, run '{OPEN_API_COMMAND}', and add a webhook to {reply.webhook_path}"
     yield f"  with the secret {reply.webhook_secret}"
     yield f"Encrypt SOPS files for {reply.age_recipient}"
 
