@@ -16,11 +16,11 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.actions import ActionRunner, count_bytes
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import RETRY_BACKOFF, Action, ActionKind, CopyFacts, CopyPlanner
-from swarmlet.features.volumes.core.disks import DiskSpace, Fullness
 from swarmlet.features.volumes.errors import PermanentError, TransferFailed
 from swarmlet.features.volumes.storage.copies import Copy, SyncSnapshot
 from swarmlet.features.volumes.storage.jobs import QUICK_JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.store import Usage, VolumeStore
+from swarmlet.model.disk_space import DiskSpace, Fullness
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.volumes import CopyReport, CopyRole, OperationStep, RepositoryStall, SnapshotInfo
 

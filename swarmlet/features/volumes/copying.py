@@ -7,8 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from swarmlet._util import strict_paths
-from swarmlet.features.volumes.core.disks import DiskSpace, Fullness
 from swarmlet.features.volumes.errors import NotEnoughSpace
+from swarmlet.model.disk_space import DiskSpace, Fullness
 from swarmlet.model.quantities import format_size
 from swarmlet.model.volumes import compute_reserve_bytes
 

@@ -8,10 +8,10 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.volumes.core.disks import FULL_SHARE, NEARLY_FULL_SHARE, DiskSpace, Fullness
 from swarmlet.features.volumes.core.failover import find_automatic_target
 from swarmlet.features.volumes.core.operations import describe_operation
 from swarmlet.model.backups import VOLUME_BACKUPS
+from swarmlet.model.disk_space import FULL_SHARE, NEARLY_FULL_SHARE, DiskSpace, Fullness
 from swarmlet.model.gated_volumes import list_promotable_nodes
 from swarmlet.model.ids import NO_NODE, NodeId, StackName, VolumeId
 from swarmlet.model.quantities import format_duration, format_name_list, format_size, format_time

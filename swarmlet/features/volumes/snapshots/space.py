@@ -12,7 +12,6 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import SnapshotCost
 from swarmlet.features.volumes.confinement.space import CopySpace
-from swarmlet.features.volumes.core.disks import Fullness
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.snapshots.lifetimes import (
     SnapshotSet,
@@ -24,6 +23,7 @@ from swarmlet.features.volumes.snapshots.lifetimes import (
     select_for_space,
 )
 from swarmlet.features.volumes.storage.mirroring import Forecast
+from swarmlet.model.disk_space import Fullness
 from swarmlet.model.ids import StackName
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.volumes import CopyRole, Volume, VolumeClass, VolumeRef, compute_reserve_bytes, is_short_of_space

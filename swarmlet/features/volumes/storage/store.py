@@ -38,7 +38,6 @@ from weakref import WeakValueDictionary
 
 from swarmlet._util.channel import Channel
 from swarmlet.features.volumes.copying import Progress, ignore_progress, read_disk_space, watch_space
-from swarmlet.features.volumes.core.disks import DiskSpace, Fullness
 from swarmlet.features.volumes.errors import CopyMismatch, CopyMissing, StorageError
 from swarmlet.features.volumes.interfaces import SnapshotDetails
 from swarmlet.features.volumes.storage import archive
@@ -55,6 +54,7 @@ from swarmlet.features.volumes.storage.replication import Replicator, SentRound,
 from swarmlet.features.volumes.storage.rsync import receive_tree, send_tree
 from swarmlet.features.volumes.storage.snapshots import MakeRoom, SnapshotRequest, Snapshotter
 from swarmlet.model.backups import Manifest
+from swarmlet.model.disk_space import DiskSpace, Fullness
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.snapshot_names import name_unused_data
 from swarmlet.model.volumes import CopyRole, SnapshotInfo, VolumeClass, VolumeRef
