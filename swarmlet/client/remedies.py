@@ -5,6 +5,7 @@ import shlex
 from swarmlet.errors import Remedy
 
 OPTIONS = {
+    "access.password": "--password-file",
     "address.password": "--password-file",
     "address.plaintext": "--plaintext",
     "address.user": "--user",
@@ -12,6 +13,7 @@ OPTIONS = {
     "force": "--force",
     "forge_url": "--forge-url",
     "has_routes": "--no-routes",
+    "name": "--as",
     "options.branch": "--branch",
     "options.ca": "--ca-file",
     "options.previews.data_from": "--preview-data",
@@ -21,6 +23,8 @@ OPTIONS = {
     "options.submodules": "--submodule",
     "options.url": "",
     "password": "--password-file",
+    "replace": "--replace",
+    "stack": "--stack",
     "token": "--token-stdin",
 }
 """The option that sets each field that a remedy can name. It is empty for a positional argument."""

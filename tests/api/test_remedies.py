@@ -29,6 +29,8 @@ PACKAGE = Path(swarmlet.__file__).parent
 FORM_SOURCES = (
     "api/problems.py",
     "features/access/routes",
+    "features/backups/core",
+    "features/backups/routes.py",
     "features/clones/requests.py",
     "features/deployments/routes",
     "features/deployments/undo",
@@ -36,6 +38,8 @@ FORM_SOURCES = (
     "features/policies",
     "features/secrets",
     "features/templates",
+    "features/volumes/core/requests.py",
+    "features/volumes/routes",
     "model/losses.py",
 )
 """The code whose errors the dashboard's forms can show. Its commands are left out."""

@@ -17,6 +17,7 @@ from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.session_transfers import run_transfer, send_output
+from swarmlet.errors import Remedy
 from swarmlet.features.backup_records.problems import find_problems
 from swarmlet.features.backup_records.records import (
     has_backups,
@@ -323,7 +324,7 @@ async def _check_access(
     outbound: OutboundRules, access: RepositoryAccess, *, is_single_node: bool, may_create: bool
 ) -> bool:
     """Open or create a repository, and return whether a cluster has saved its state there."""
-    from swarmlet.features.backups.restic import locate, open_restic
+    from swarmlet.features.backups.restic import WrongPassword, locate, open_restic
 
     if access.url == NODES_URL:  # this cluster's own nodes store the repository, so there is nothing to open
         return False
@@ -340,9 +341,11 @@ async def _check_access(
             return bool(await restic.list_snapshots())
     except TimeoutError:
         raise BackupFailed(f"{access.url} did not respond within {CHECK_TIMEOUT_S:g} s") from None
+    except WrongPassword:
+        remedy = Remedy("give its password", "access.password")
+        raise BackupFailed(f"{access.url} cannot be used, because it has backups already").with_remedy(remedy) from None
     except BackupFailed as error:
-        remedy = "it has backups already, so pass its --password-file"
-        cause = remedy if "wrong password" in str(error) else str(error)
+        cause = str(error)
         if PLAIN_HTTP_ERROR in cause and "://" not in access.url:
             cause += f". If the server has no TLS, write s3:http://{access.url.removeprefix('s3:')}"
         raise BackupFailed(f"{access.url} cannot be used: {cause}") from None

@@ -1,6 +1,6 @@
 """The errors of storing and transferring the data of volumes."""
 
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import ErrorWithStatus, SwarmletError
 
 
 class StorageError(SwarmletError):
@@ -29,3 +29,17 @@ class PermanentError(StorageError):
 
 class NotEnoughSpace(PermanentError):
     """A copy would use the space that is reserved for the services."""
+
+
+class StackUnclear(ErrorWithStatus):
+    """The name of a new volume does not show which stack owns it."""
+
+    status = 422
+    title = "Unprocessable Entity"
+
+
+class VolumeExists(ErrorWithStatus):
+    """An import would replace the content of a volume without being asked to."""
+
+    status = 409
+    title = "Conflict"

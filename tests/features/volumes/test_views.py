@@ -141,8 +141,9 @@ def test_a_volume_in_use_is_removed_only_by_force_and_only_once_its_data_is_lost
     with pytest.raises(AdmissionError, match="remove it from them first"):
         requests.build_delete(snapshot_of(cluster).reconcile_input, "web_data", force=True)
     lose(cluster)
-    with pytest.raises(AdmissionError, match="pass --force"):
+    with pytest.raises(AdmissionError, match="WITHOUT the data") as refusal:
         requests.build_delete(snapshot_of(cluster).reconcile_input, "web_data")
+    assert refusal.value.attached_remedy and refusal.value.attached_remedy.field == "force"
 
     assert cluster.commit(
         requests.build_delete(snapshot_of(cluster).reconcile_input, "web_data", force=True).transaction

@@ -5,6 +5,7 @@ All builders raise `AdmissionError`.
 
 from collections.abc import Mapping, Sequence
 
+from swarmlet.errors import Remedy
 from swarmlet.features.backup_records.records import (
     BackupSet,
     build_record_write,
@@ -294,11 +295,9 @@ def _select_backups_to_restore(
     )
     # Refuse an incomplete set if the lost backup belongs to a volume that is still in the group.
     if len(backups_by_record) < backup.set_size and (lost_volumes := sorted(group - records_by_volume.keys())):
-        raise refuse(
-            record.name,
-            f"backup {backup.id} belongs with one of {format_name_list(lost_volumes)} that is gone: choose another, or "
-            "restore this one beside the volume with --as",
-        )
+        cause = f"backup {backup.id} belongs with one of {format_name_list(lost_volumes)} that is gone"
+        remedy = Remedy("choose another, or restore this one beside the volume under a new name", "name")
+        raise refuse(record.name, cause).with_remedy(remedy)
 
     selected = [(record, backup)]
     for name, member_record in records_by_volume.items():

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
+from swarmlet.errors import Remedy
 from swarmlet.features.volumes.core.operations import (
     CANCELLED,
     NewOperation,
@@ -410,8 +411,10 @@ def build_delete(inputs: ReconcileInput, name: str, *, is_prune: bool = False, f
         # A volume that is in use may be deleted only by force, and only if its data is lost anyway.
         may_delete = force and is_lost_data and not is_prune
         if not may_delete:
-            remedy = "pass --force to start them WITHOUT the data" if is_lost_data else "remove it from them first"
-            raise _refusal(name, f"it is used by {format_name_list(sorted(services))}: {remedy}")
+            remedy = Remedy("remove it from them first")
+            if is_lost_data:
+                remedy = Remedy("to start them WITHOUT the data, force the request", "force", True)
+            raise _refusal(name, f"it is used by {format_name_list(sorted(services))}").with_remedy(remedy)
     if is_prune and not is_prunable(volume, is_used=bool(users.tasks)):
         raise _refusal(name, "it is no longer unused, so it was not pruned")
     if any(key.startswith((SERVICES, TASKS)) for key in state.unreadable):
@@ -506,8 +509,8 @@ def _require_node_accounted_for(inputs: ReconcileInput, volume: Volume) -> None:
     if volume.is_provisioned and is_member and is_lost(inputs, volume.node, grace_s=0):
         node = node_name(inputs.state, volume.node)
         cause = f"{node} is not responding, and its services may still be writing to this data"
-        remedy = f"wait until it is back, or make sure that it is off, and then pass --force or remove {node}"
-        raise _refusal(volume.name, f"{cause}: {remedy}")
+        step = f"wait until it is back, or make sure that it is off, and then remove {node} or force the request"
+        raise _refusal(volume.name, cause).with_remedy(Remedy(step, "force", True))
 
 
 def _choose_restore_target(inputs: ReconcileInput, volume: Volume, node: NodeId) -> NodeId:

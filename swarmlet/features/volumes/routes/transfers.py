@@ -14,10 +14,12 @@ from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.session_transfers import read_input, run_transfer, send_output
+from swarmlet.errors import Remedy
 from swarmlet.features.volumes import endpoints
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core import requests as builders
 from swarmlet.features.volumes.core.operations import NewOperation, describe_operation
+from swarmlet.features.volumes.errors import VolumeExists
 from swarmlet.features.volumes.losses import describe_replacement_loss
 from swarmlet.features.volumes.routes.volumes import (
     build_new_volume,
@@ -55,7 +57,8 @@ async def start_import(call: Call[VolumeImportRequest]) -> VolumeOperationView:
         if not principal.has_permission(Permission.EXEC, stored.value.stack):
             raise web.HTTPForbidden(text=f"{principal.name} lacks the permission 'exec' in the stack of that volume")
         if not request.replace:
-            raise web.HTTPConflict(text=f"volume {request.name} exists: pass --replace to replace its content")
+            remedy = Remedy("allow its content to be replaced", "replace", True)
+            raise VolumeExists(f"volume {request.name} exists").with_remedy(remedy)
         node = resolve_node(inputs, request.node)
         # Data on a node that is away is an only copy, which `declare_losses` gives up only by force.
         replacement = builders.build_restore(inputs, [stored.value], UPLOAD, node=node, force=True)

@@ -20,11 +20,13 @@ from swarmlet.api.problems import NotFound
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
+from swarmlet.errors import Remedy
 from swarmlet.features.volumes import endpoints, schema
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core import requests as builders
 from swarmlet.features.volumes.core.operations import CANCELLED, NewOperation, describe_operation
 from swarmlet.features.volumes.endpoints import VolumeRemovalQuery
+from swarmlet.features.volumes.errors import StackUnclear
 from swarmlet.features.volumes.losses import (
     describe_snapshot_loss,
     list_failover_losses,
@@ -408,5 +410,6 @@ def _guess_stack(state: ClusterState, name: str) -> str:
     prefixes = [name[: match.start()] for match in re.finditer("_", name)]
     candidates = [prefix for prefix in prefixes if prefix in state.stacks] or prefixes
     if len(candidates) != 1 or not re.fullmatch(NAME_PATTERN, candidates[0]):
-        raise web.HTTPUnprocessableEntity(text=f"the name {name!r} does not show which stack owns it: pass --stack")
+        remedy = Remedy("name the stack", "stack")
+        raise StackUnclear(f"the name {name!r} does not show which stack owns it").with_remedy(remedy)
     return candidates[0]
