@@ -16,6 +16,7 @@ import { PLAN_CHANGED } from "./Plan";
 import { useSubmit } from "./useSubmit";
 
 const TOAST_MS = 6000;
+const TYPING_PAUSE_MS = 300;
 const pending = signal<Action | null>(null);
 export const toast = signal("");
 /** How many changes this tab has made. Data that is not watched is out of date after one. */
@@ -65,6 +66,8 @@ function ActionDialog({ action }: { action: Action }) {
   const listsLosses = action.listsLosses || call.method === "DELETE";
   const [losses, setLosses] = useState<Resource<Loss[]>>({});
   const [isForced, setForced] = useState(false);
+  const objection = action.validate?.(...values) || "";
+  const canPreview = !!loaded.data && !objection && (action.isComplete?.(...values) ?? true);
   /** Show other losses. Consent to the earlier ones does not cover them. */
   const showLosses = (data: Loss[] | undefined) => (setLosses({ data }), setForced(false));
 
@@ -78,18 +81,24 @@ function ActionDialog({ action }: { action: Action }) {
     let isCurrent = true;
     setPreview({});
     showLosses(listsLosses ? undefined : []);
-    if (!loaded.data || action.validate?.(...values)) return;
-    if (listsLosses)
-      fetchLosses(call).then(
-        (data) => isCurrent && showLosses(data),
-        (error: Error) => isCurrent && setLosses({ error: error.message }),
+    if (!canPreview) return;
+    function fetchEffects() {
+      if (listsLosses)
+        fetchLosses(call).then(
+          (data) => isCurrent && showLosses(data),
+          (error: Error) => isCurrent && setLosses({ error: error.message }),
+        );
+      action.preview?.fetch(call).then(
+        (data) => isCurrent && setPreview({ data }),
+        (error: Error) => isCurrent && setPreview({ error: error.message }),
       );
-    action.preview?.fetch(call).then(
-      (data) => isCurrent && setPreview({ data }),
-      (error: Error) => isCurrent && setPreview({ error: error.message }),
-    );
-    return () => void (isCurrent = false);
-  }, [JSON.stringify(call), !loaded.data]);
+    }
+    const timer = setTimeout(fetchEffects, values === loaded.data ? 0 : TYPING_PAUSE_MS);
+    return () => {
+      isCurrent = false;
+      clearTimeout(timer);
+    };
+  }, [JSON.stringify(call), canPreview]);
 
   const { submit, isBusy, error } = useSubmit(async () => {
     await action.verify?.(...values);
@@ -122,10 +131,9 @@ function ActionDialog({ action }: { action: Action }) {
   });
   useLayoutEffect(() => dialog.current?.showModal(), []);
   const forget = () => pending.value === action && (pending.value = null);
-  const objection = action.validate?.(...values) || "";
   const areLossesAccepted = !!losses.data && (isForced || !losses.data.some((loss) => loss.is_only_copy));
   const hasEffects = !action.preview || (!!preview.data && !action.preview.isFutile?.(preview.data));
-  const isReady = !objection && !!loaded.data && areLossesAccepted && hasEffects;
+  const isReady = canPreview && areLossesAccepted && hasEffects;
 
   const form = (
     <>
@@ -147,10 +155,10 @@ function ActionDialog({ action }: { action: Action }) {
           )
         }
       </Loaded>
-      {loaded.data && !objection && !preview.error && (
+      {canPreview && !preview.error && (
         <Loaded from={losses}>{(data) => <Losses losses={data} isForced={isForced} onForce={setForced} />}</Loaded>
       )}
-      {action.preview && loaded.data && !objection && (
+      {action.preview && canPreview && (
         <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>
       )}
       <Command text={isForced ? `${call.command} --force` : call.command} />

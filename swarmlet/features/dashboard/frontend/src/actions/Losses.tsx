@@ -5,11 +5,11 @@ import { Input } from "../components/Input";
 import { addForce } from "../logic/losses";
 import type { Call } from "./action";
 
-/** Return the losses of a call's dry run. It is forced, since the agent would otherwise refuse an only copy. */
-export async function fetchLosses({ method, path, body }: Call): Promise<Loss[]> {
-  const plan = await request<{ lost?: Loss[] }>(method, addForce(path.replace("/v1/", "/v1/dry-run/")), body ?? {});
-  return plan.lost ?? [];
-}
+/** Return the result of a call's dry run. It is forced, since the agent would otherwise refuse an only copy. */
+export const fetchDryRun = <T,>({ method, path, body }: Call) =>
+  request<T>(method, addForce(path.replace("/v1/", "/v1/dry-run/")), body ?? {});
+
+export const fetchLosses = async (call: Call) => (await fetchDryRun<{ lost?: Loss[] }>(call)).lost ?? [];
 
 /** Return the losses because of which the agent has refused a call, if that was the cause. */
 export const findRefusedLosses = (error: unknown) => (error instanceof ApiError && error.problem.lost) || undefined;

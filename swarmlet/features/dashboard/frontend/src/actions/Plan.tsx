@@ -1,17 +1,16 @@
 /** The result of a dry run. */
-import { request } from "../api/http";
 import type { FieldChangeView, PlanView, RiskView, TaskPlanView } from "../api/schema";
 import { Notice } from "../components/layout";
 import { Badge } from "../components/values";
 import { formatCount, shortenImage } from "../logic/format";
-import { addForce } from "../logic/losses";
 import { describeFiles, isDeclared, isSamePlan } from "../logic/plans";
 import type { Preview } from "./action";
+import { fetchDryRun } from "./Losses";
 
 export const PLAN_CHANGED = "The plan has changed, so nothing was done. Review it and confirm again.";
 
 export const PLAN: Preview<PlanView> = {
-  fetch: (call) => request(call.method, addForce(call.path.replace("/v1/", "/v1/dry-run/")), call.body ?? {}),
+  fetch: fetchDryRun,
   show: (plan) => <Plan plan={plan} />,
   isSame: isSamePlan,
   isFutile: (plan) => !plan.changes,
@@ -27,6 +26,9 @@ export function Plan({ plan, acceptedIds = [] }: { plan: PlanView; acceptedIds?:
   const changed = plan.services.filter((service) => !unchanged.includes(service));
   return (
     <div class="column">
+      {plan.notes.map((note) => (
+        <p>{note}</p>
+      ))}
       {!plan.changes && <p>Nothing would change.</p>}
       <Risks risks={holdingRisks} />
       {holdingRisks.length > 0 && (

@@ -29,6 +29,8 @@ export interface Action {
   load?(): Promise<string[]>;
   /** Return why these values cannot work, if so. The dialog shows that, and cannot be confirmed. */
   validate?(...values: string[]): string | false;
+  /** Return whether enough has been entered for a dry run. Until then the dialog waits, without an objection. */
+  isComplete?(...values: string[]): boolean;
   /** Throw if the target has changed since the dialog opened. */
   verify?(...values: string[]): Promise<void>;
   /** Build the request from the values of the fields. */

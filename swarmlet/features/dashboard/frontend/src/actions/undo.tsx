@@ -81,7 +81,6 @@ export const rollBackStack = (stack: string, to: number): Action => ({
   label: `Roll back to ${to}`,
   title: `Roll ${stack} back to deployment ${to}`,
   description: "Return all services to this deployment's code. The data stays as it is.",
-  details: <WaitingDeployments stack={stack} />,
   isDestructive: true,
   ...requestRollback(stack, { to }, `swarmlet rollback ${stack} --to ${to}`),
   onDone: showDeployment,

@@ -4,6 +4,8 @@ export type Option = [value: string, text: string, obstacle?: string];
 
 export interface Field {
   label: string;
+  /** The dotted path of its value in the request's body, by which the agent names it in an error. */
+  path?: string;
   initial?: string;
   kind?: "number" | "email" | "datetime-local" | "password" | "checkbox" | "textarea";
   /** Makes it a choice among values with their texts. An option with an obstacle is disabled, and says why. */

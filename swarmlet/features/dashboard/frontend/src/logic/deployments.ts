@@ -35,10 +35,14 @@ export const hasChangedRisk = (shown: RiskView[], current: RiskView[]) =>
 /** Return a deployment's headline: its commit's message, or else what it does. */
 export function describeDeployment(deployment: DeploymentView): string {
   const { message, rollback_to, rolled_back_service, data_at, is_only_rehearsal, changed } = deployment;
+  const { promoted_from, promoted_number, refreshed_from } = deployment;
+  if (refreshed_from) return `Sanitized data of ${refreshed_from}, as of ${formatDate(data_at)}`;
   if (rolled_back_service) return `Rollback of ${rolled_back_service}`;
   if (data_at) return `Restore to ${formatDate(data_at)}${rollback_to ? `, with deployment ${rollback_to}` : ""}`;
   if (rollback_to) return `Rollback to deployment ${rollback_to}`;
   if (is_only_rehearsal) return message ? `Rehearsal: ${message}` : "Rehearsal";
+  if (promoted_from && promoted_from !== deployment.stack)
+    return `Promotion of deployment ${promoted_number} of ${promoted_from}${message && `: ${message}`}`;
   return message || (changed.length ? `New tasks for ${changed.join(", ")}` : "");
 }
 

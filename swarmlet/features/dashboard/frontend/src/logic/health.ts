@@ -3,10 +3,10 @@ import type { NodeView, ServiceView, TaskView, VolumeCopyView, VolumeView } from
 import { formatDuration } from "./format";
 
 const STATES = {
-  bad: "failing,crash loop,failed,down,unhealthy,backoff,unavailable,missing,critical,high,firing,denied,refused,remove,expired,vulnerable,rolled back,regressed,loses data,has risks",
-  warn: "degraded,suspect,paused,awaiting promotion,cordoned,drained,unknown,overdue,partial,stale,warning,medium,unrated,aborted,no backup,not scheduled,waiting,partly stopped,held,rolling back,needs approval,not rehearsed,could not be rehearsed",
+  bad: "failing,crash loop,failed,down,unhealthy,backoff,unavailable,missing,critical,high,firing,denied,refused,remove,expired,vulnerable,rolled back,regressed,loses data,has risks,stalled",
+  warn: "degraded,suspect,paused,awaiting promotion,cordoned,drained,unknown,overdue,partial,stale,warning,medium,unrated,aborted,no backup,not scheduled,waiting,partly stopped,held,rolling back,needs approval,not rehearsed,could not be rehearsed,not trusted,blocked,missed",
   busy: "updating,rolling,starting,pending,pulling,running,stopping,draining,requested,testing,restoring,change,progressing,copying,sanitizing,removing,building,queued,rehearsing,snapshotting,converting,rolling out,observing,deploying",
-  good: "healthy,ready,succeeded,ok,clean,valid,done,resolved,joined,add,tested,passed",
+  good: "healthy,ready,succeeded,ok,clean,trusted,done,resolved,joined,add,tested,passed",
 };
 export type Tone = keyof typeof STATES | "neutral";
 const TONES = new Map(

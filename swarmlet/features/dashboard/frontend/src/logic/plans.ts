@@ -5,7 +5,7 @@ import { formatCount } from "./format";
 /** Return whether two plans make the same changes. Tasks and placement are forecasts that vary, so they are ignored. */
 export const isSamePlan = (a: PlanView, b: PlanView) => describeChanges(a) === describeChanges(b);
 
-function describeChanges({ services, volumes, risks, sent_paths }: PlanView): string {
+function describeChanges({ services, volumes, risks, sent_paths, notes }: PlanView): string {
   return JSON.stringify([
     services
       .filter(({ action }) => action !== "unchanged")
@@ -13,6 +13,7 @@ function describeChanges({ services, volumes, risks, sent_paths }: PlanView): st
     volumes.map(({ name, action }) => [name, action]),
     risks.map(({ id }) => id),
     sent_paths.flatMap(describeFiles),
+    notes,
   ]);
 }
 

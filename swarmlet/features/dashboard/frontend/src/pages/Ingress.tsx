@@ -5,7 +5,7 @@ import type { CertificateView, DnsNameView, IngressNodeView, IngressRouteView, I
 import { Search } from "../components/controls";
 import { Card, Loaded, Page } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
-import { ExternalLink } from "../components/values";
+import { ExternalLink, Prose } from "../components/values";
 import { routeUrl } from "../logic/urls";
 import { can } from "../state/cluster";
 import { useApi } from "../state/resource";
@@ -55,15 +55,21 @@ function describeTarget({ denied, redirect, port }: IngressRouteView): string {
   return redirect ? `redirect to ${redirect}` : `port ${port}`;
 }
 
-function certificateHealth({ valid_until, problem }: CertificateView): string {
+function certificateHealth({ valid_until, problem, is_trusted }: CertificateView): string {
   if (valid_until && valid_until < Date.now() / 1000) return "expired";
-  return problem ? "warning" : valid_until ? "valid" : "internal";
+  if (is_trusted === false) return "not trusted";
+  if (problem) return "warning";
+  return is_trusted ? "trusted" : "depends on issuer";
 }
 
 function Certificates() {
   const contact = useApi(can("administer") && "/v1/settings").data?.items.find(
     ({ key }) => key === "ingress.acme.email",
   );
+  const certificates = useApi("/v1/certificates");
+  const items = certificates.data?.items ?? [];
+  const hasOnlyPrivateNames = items.length > 0 && !items.some(({ is_public }) => is_public);
+  const obstacle = hasOnlyPrivateNames && "Let's Encrypt certifies only public domain names, and no route has one.";
   const email = contact?.is_set && contact.value.replaceAll('"', "");
   const actions = email ? (
     <>
@@ -71,11 +77,11 @@ function Certificates() {
       <ActionButton action={changeAcmeContact(email)} />
     </>
   ) : (
-    contact && <ActionButton action={enableAcme} primary />
+    contact && <ActionButton action={{ ...enableAcme, obstacle }} primary />
   );
   return (
     <Card title="Certificates" actions={actions}>
-      <Loaded from={useApi("/v1/certificates")}>
+      <Loaded from={certificates}>
         {({ items }) => (
           <Table<CertificateView>
             rows={items}
@@ -86,7 +92,19 @@ function Certificates() {
               { title: "Source", value: ({ source, issuer }) => (issuer ? `${source} (${issuer})` : source) },
               timeColumn("Expires", (certificate) => certificate.valid_until),
               timeColumn("Renewal", (certificate) => certificate.renewal_at),
-              { title: "Problem", value: (certificate) => certificate.problem, wraps: true },
+              {
+                title: "Trust",
+                value: ({ trust, problem }) => `${trust} ${problem}`,
+                cell: ({ trust, problem }) => (
+                  <>
+                    {trust}
+                    <small>
+                      <Prose text={problem} />
+                    </small>
+                  </>
+                ),
+                wraps: true,
+              },
             ]}
           />
         )}
@@ -130,7 +148,7 @@ function Addresses({ ingress }: { ingress: IngressView }) {
         rows={[...floating, ...ingress.nodes]}
         empty="No node serves ingress traffic."
         columns={[
-          { title: "Address", value: (row) => row.address },
+          { title: "Address", value: (row) => row.address || null },
           linkColumn("Node", "nodes", (row) => row.node),
           badgeColumn("Status", addressHealth),
           { title: "Problem", value: (row) => row.problems.join("; "), wraps: true },

@@ -1,6 +1,7 @@
 /** The list of stacks, and one stack: the main page. */
 import { useEffect, useState } from "preact/hooks";
 import { ActionButton } from "../actions/ActionDialog";
+import { PromoteButton } from "../actions/environments";
 import { checkMayDeploy, controlStack, createPreview, removeStack, STACK_NAME } from "../actions/stacks";
 import type { CloneView, FollowView, IngressView, StackView, UnsettledDeploymentView } from "../api/schema";
 import { Command } from "../components/Command";
@@ -216,6 +217,7 @@ export function StackPage({ id }: { id: string }) {
   const isNew = resource.status === 404 && can("read", id);
   const clone = clones.find(({ name }) => name === id);
   const follow = follows.data?.items.find((view) => view.stack === id);
+  const isEditable = !!follows.data && !follow;
   const props = { name: id, stack, follow, clone };
 
   const deployments = useApi("/v1/stacks/{stack}/deployments", { stack: id });
@@ -267,7 +269,13 @@ export function StackPage({ id }: { id: string }) {
       title={id}
       parent={<a href="#/stacks">Stacks</a>}
       state={stack ? stackHealth(stack, clone) : isNew ? "not deployed" : undefined}
-      actions={stack && <Actions stack={stack} clone={clone} isEditable={!!follows.data && !follow} />}
+      actions={
+        stack ? (
+          <Actions stack={stack} clone={clone} isEditable={isEditable} />
+        ) : (
+          isNew && isEditable && <PromoteButton stack={id} exists={false} />
+        )
+      }
     >
       <Loaded from={isNew ? { data: isFirstTabKnown } : { ...resource, data: !!stack }}>{() => tabs}</Loaded>
     </Page>

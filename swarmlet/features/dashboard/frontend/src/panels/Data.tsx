@@ -1,5 +1,7 @@
 /** How a stack's data is protected, and its backups. The timeline restores them. */
+import type { ComponentChildren as Children } from "preact";
 import { BackUpButton, RestoreLink } from "../actions/backups";
+import { RefreshButton } from "../actions/environments";
 import type { BackupSetView, StackBackupsView, VolumeView } from "../api/schema";
 import { Card, Loaded, Notice } from "../components/layout";
 import { badgeColumn, linkColumn, Table } from "../components/Table";
@@ -29,7 +31,7 @@ function listProblems(volumes: VolumeView[]): string[] {
   );
 }
 
-export function Protection({ stack }: { stack: string }) {
+export function Protection({ stack, actions }: { stack: string; actions?: Children }) {
   const backups = useApi("/v1/stack-backups");
   const views = backups.data?.items ?? [];
   const backupState = (volume: VolumeView) => {
@@ -39,7 +41,7 @@ export function Protection({ stack }: { stack: string }) {
     return volume.last_backup ? "not scheduled" : "no backup";
   };
   return (
-    <Card title="Data protection">
+    <Card title="Data protection" actions={actions}>
       <Loaded from={useApi("/v1/volumes")}>
         {({ items }) => {
           const volumes = items.filter(belongsTo(stack));
@@ -89,7 +91,7 @@ export function Protection({ stack }: { stack: string }) {
 
 export const Data = ({ stack }: { stack: string }) => (
   <>
-    <Protection stack={stack} />
+    <Protection stack={stack} actions={<RefreshButton stack={stack} />} />
     <Backups stack={stack} />
   </>
 );

@@ -52,12 +52,12 @@ export function Deployment({ stack, number, repository }: { stack: string; numbe
 
 /** Only a deployment's own page, which shows what became of it, offers the way back to one that has not worked. */
 export function DeploymentActions({ deployment, isOwnPage }: { deployment: DeploymentView; isOwnPage?: boolean }) {
-  const { stack, number, status, ended_at, activated_at, is_current, is_rollback_target } = deployment;
+  const { stack, number, status, can_cancel, activated_at, is_current, is_rollback_target } = deployment;
   const offersRollback = is_rollback_target || (!!isOwnPage && activated_at > 0 && !is_current);
   return (
     <>
       {status === "held" && <ActionButton action={approveDeployment(deployment)} primary />}
-      {!ended_at && status !== "rolling back" && <ActionButton action={cancelDeployment(deployment)} />}
+      {can_cancel && <ActionButton action={cancelDeployment(deployment)} />}
       {offersRollback && <ActionButton action={rollBackStack(stack, number)} />}
     </>
   );
@@ -155,16 +155,14 @@ function LogLines({ lines }: { lines: LogLine[] }) {
 }
 
 function Contents({ deployment: { stack, number, status, activated_at } }: { deployment: DeploymentView }) {
-  // The cluster compares only deployments that the stack has run. A held one has its source, for its approver.
+  // The cluster has the contents of the deployments that the stack has run, and of a held one, for its approver.
   const hasSource = can("inspect", stack) && (activated_at > 0 || status === "held");
   if (!activated_at && !hasSource) return null;
   return (
     <Card>
-      {activated_at > 0 && (
-        <Section title="Differences" isOpen>
-          <Differences stack={stack} number={number} />
-        </Section>
-      )}
+      <Section title="Differences" isOpen>
+        <Differences stack={stack} number={number} />
+      </Section>
       {hasSource && (
         <Section title="Source">
           <Source stack={stack} number={number} />

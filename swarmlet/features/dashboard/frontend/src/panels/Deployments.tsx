@@ -2,6 +2,7 @@
 import type { ComponentChildren as Children } from "preact";
 import { ActionButton } from "../actions/ActionDialog";
 import { redeploy, redeployBranch } from "../actions/deployments";
+import { PromoteButton } from "../actions/environments";
 import type { DeploymentView, FollowView, StackView } from "../api/schema";
 import { Card, Empty, Loaded, Notice } from "../components/layout";
 import { Badge, Elapsed, Time } from "../components/values";
@@ -47,6 +48,7 @@ export function Deployments({ name, stack, follow, deployments, children }: Prop
   const actions = (
     <>
       {stack && <Endpoints services={stack.services} ingress={ingress} empty="" />}
+      {stack && !stack.parent && !follow && <PromoteButton stack={name} exists />}
       {redeployButton}
     </>
   );

@@ -193,7 +193,7 @@ const Rehearsal = ({ deployment }: { deployment: DeploymentView }) => (
       <span class="muted">
         <Time at={deployment.created_at} />
       </span>
-      <div class="row end">{!deployment.ended_at && <ActionButton action={cancelDeployment(deployment)} />}</div>
+      <div class="row end">{deployment.can_cancel && <ActionButton action={cancelDeployment(deployment)} />}</div>
     </div>
     {deployment.rehearsal ? <Report report={deployment.rehearsal} /> : <Notice text={deployment.reason} />}
   </div>
