@@ -262,6 +262,10 @@ def check_fits(page: Page) -> None:
 def check_both_widths(page: Page) -> None:
     """Check the page as it is, and that a phone would cut nothing off."""
     check_page(page)
+    check_fits_phone(page)
+
+
+def check_fits_phone(page: Page) -> None:
     size = page.viewport_size
     assert size is not None
     page.set_viewport_size(PHONE)

@@ -2,6 +2,8 @@
 
 import re
 from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,6 +11,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from lab.cluster import Cluster, cluster, eventually
 from lab.dashboard import launch_browser
+from lab.forges import TOKEN, StandInForge
 from tests.e2e.test_dashboard_forms import PHONE, check_both_widths, open_dashboard
 from tests.system.test_dashboard import act, button, card, check_disabled, row, state, type_source, visit
 
@@ -124,19 +127,61 @@ def test_held_deployment_is_named_before_it_is_replaced(page: Page, lab: Cluster
     dialog = page.get_by_role("dialog")
 
     visit(page, "stacks/mail")
-    for label, warning in (("Redeploy", "This drops deployment 3"), ("Roll back to 1", "Deployment 3, .* is held")):
+    for label, warning in (("Redeploy", "This drops deployment 3"), ("Roll back to 1", "This replaces deployment 3")):
         button(page, label).click()
-        expect(dialog).to_contain_text(re.compile(warning))
+        expect(dialog).to_contain_text(warning)
         check_both_widths(page)
         button(dialog, "Cancel").click()
 
     visit(page, "stacks/mail/deployments/3")
     expect(page.get_by_role("list", name="Stages")).to_contain_text(re.compile(r"\d\d:\d\d:\d\d CES?T"))
+    expect(page.locator(".diff")).to_contain_text("echo new")
     check_both_widths(page)
     button(page, "Cancel deployment").click()
     expect(dialog).to_contain_text("It has changed nothing")
     button(dialog, "Keep it held").click()
     wait_for(lab, "mail", 3, "held")
+
+
+def test_held_commit_is_named_before_its_branch_is_deployed_again(page: Page, lab: Cluster, tmp_path: Path) -> None:
+    agent = lab.agents[0]
+    with closing(StandInForge(tmp_path)) as forge:
+        checkout = forge.check_out(tmp_path / "checkout")
+        checkout.push({"compose.yaml": compose()})
+        agent.request("PUT", "/v1/stacks/site/git", {"options": {"url": forge.url}, "token": TOKEN}, WITHIN_S)
+        wait_for(lab, "site", 1, "healthy")
+        checkout.push({"compose.yaml": compose().replace("{web:", "{renamed:")})
+        agent.request("POST", "/v1/stacks/site/git/resume", {})
+        wait_for(lab, "site", 2, "held")
+        visit(page, "stacks/site")
+
+        button(page, "Redeploy").click()
+
+        expect(page.get_by_role("dialog")).to_contain_text("Deployment 2, requested by Git, is held.")
+        agent.request("DELETE", "/v1/stacks/site/git?force=1")
+
+
+def test_release_is_promoted_to_a_new_stack_and_again_with_its_own_variables(page: Page, lab: Cluster) -> None:
+    agent = lab.agents[0]
+    dialog = page.get_by_role("dialog")
+    for stack in ("staging", "live"):
+        agent.request("PATCH", f"/v1/stacks/{stack}/env", {"values": {"PLACE": stack}})
+
+    for number in (1, 2):
+        script = f"echo release {number} in $$PLACE; exec counter"
+        deploy_healthy(lab, "staging", compose(script, "environment: ['PLACE=${PLACE}']"))
+        visit(page, "stacks/live")
+        button(page, "Deploy from a stack").click()
+        expect(button(dialog, "Promote")).to_be_disabled()
+        dialog.get_by_label("From the stack").select_option("staging")
+        expect(dialog).to_contain_text(f"live gets deployment {number} of staging")
+        check_both_widths(page)
+        button(dialog, "Promote").click()
+
+        expect(card(page, f"Deployment {number}")).to_contain_text(f"Promotion of deployment {number} of staging")
+        wait_for(lab, "live", number, "healthy")
+    visit(page, "stacks/live/logs")
+    expect(page.get_by_role("log")).to_contain_text("release 2 in live")
 
 
 def test_request_that_changes_nothing_says_so(page: Page, lab: Cluster) -> None:

@@ -1,5 +1,6 @@
-"""A restore from the dashboard after a node is lost, in Chromium on two agents with the process runtime."""
+"""Restores from the dashboard, in Chromium on agents with the process runtime."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -7,8 +8,8 @@ from playwright.sync_api import expect
 
 from lab.cluster import cluster, eventually
 from lab.dashboard import launch_browser
-from tests.e2e.test_dashboard_forms import open_dashboard
-from tests.system.test_dashboard import button, check_page, visit
+from tests.e2e.test_dashboard_forms import check_both_widths, open_dashboard
+from tests.system.test_dashboard import button, card, check_page, visit
 
 pytestmark = [pytest.mark.full, pytest.mark.needs("restic")]
 
@@ -53,3 +54,51 @@ def test_data_of_a_silent_node_is_replaced_only_once_the_user_says_that_it_is_of
             button(dialog, "Restore").click()
 
             eventually("the volume is back", lambda: voter.get(VOLUME)["node"] == voter.name, WITHIN_S)
+
+
+def test_removed_stack_is_restored_from_its_volume_and_the_replaced_data_comes_back(tmp_path: Path) -> None:
+    source = tmp_path / "source"
+    source.mkdir()
+    (source / "rows").write_text("monday")
+    with cluster(1, "process") as lab, launch_browser() as browser:
+        lab.start()
+        agent = lab.agents[0]
+        (tmp_path / "backups").mkdir()
+        agent.cli("backup", "repository", "set", "default", str(tmp_path / "backups"))
+        agent.cli("volume", "import", "shop_data", str(source))
+        lab.deploy("shop", COMPOSE)
+        eventually("it has a backup", lambda: agent.get(VOLUME)["last_backup"], WITHIN_S)
+
+        def locate_rows() -> Path:
+            return Path(agent.get(VOLUME)["path"]) / "rows"
+
+        locate_rows().write_text("tuesday")
+        agent.request("DELETE", "/v1/stacks/shop", timeout_s=WITHIN_S)
+
+        with open_dashboard(lab, browser, lab.token, timezone_id="Europe/Berlin") as page:
+            dialog = page.get_by_role("dialog")
+            backup = page.get_by_role("article", name="Backup").last
+
+            def confirm(number: int) -> None:
+                expect(button(dialog, "Restore")).to_be_enabled()
+                check_both_widths(page)
+                button(dialog, "Restore").click()
+                expect(card(page, f"Deployment {number}").locator("header")).to_contain_text("healthy")
+                visit(page, "stacks/shop")
+
+            visit(page, "volumes/shop_data")
+            page.get_by_role("link", name="Restore…").click()
+            expect(backup).to_contain_text(re.compile(r"\d\d:\d\d:\d\d CES?T"))
+            check_both_widths(page)
+            button(backup, "Restore").click()
+            confirm(1)
+            assert locate_rows().read_text() == "monday"
+
+            button(backup, "Restore").click()
+            expect(dialog).to_contain_text("Nothing changes")
+            expect(button(dialog, "Restore")).to_be_disabled()
+            button(dialog, "Cancel").click()
+
+            button(page.get_by_role("article", name=re.compile("^Data that .* replaced")), "Restore").click()
+            confirm(2)
+            assert locate_rows().read_text() == "tuesday"

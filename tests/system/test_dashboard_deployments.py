@@ -183,6 +183,59 @@ def test_stack_is_redeployed_with_a_changed_variable_and_rolled_back(page: Page,
     expect(status(card(page, "Deployment 3"))).to_have_text("healthy")
 
 
+def test_deploy_anyway_stops_the_old_tasks_first_as_the_report_says(page: Page, lab: Cluster) -> None:
+    def with_script(script: str) -> str:
+        return compose().replace("command: [counter]", f"command: [sh, -c, '{script} && exec counter']")
+
+    lab.deploy("orders", with_script("test ! -e /data/migrated"))
+    visit(page, "stacks/orders")
+    expect(status(entry(page, 1))).to_have_text("healthy")
+    visit(page, "stacks/orders/compose")
+    type_source(page, with_script("touch /data/migrated"))
+    button(page, "Show plan").click()
+    button(page, "Rehearse").click()
+    expect(card(page, "Plan")).to_contain_text("Rollback: unsafe.", timeout=300_000)
+    expect(button(page, "Deploy anyway")).to_be_enabled()
+    check_page(page)
+
+    button(page, "Deploy anyway").click()
+
+    deployed = card(page, "Deployment 3")
+    expect(status(deployed)).to_have_text("healthy")
+    expect(deployed).to_contain_text("unsafe-rollback:orders (approved by")
+    expect(page.get_by_role("log")).to_contain_text("STOPFIRST")
+    visit(page, "stacks/orders")
+    expect(status(entry(page, 2))).to_have_text("has risks")
+    check_page(page)
+
+
+def test_staging_gets_the_sanitized_data_of_production(page: Page, lab: Cluster) -> None:
+    def run_in(stack: str, script: str) -> str:
+        return lab.agents[0].cli("exec", f"{stack}.web", "--", "sh", "-c", script).stdout.strip()
+
+    for stack in ("live", "staging"):
+        deploy_healthy(page, lab, stack)
+        run_in(stack, f"echo {stack} >/data/origin; echo ada >/data/customer")
+    visit(page, "stacks/staging/data")
+    button(page, "Refresh from a stack").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("From the stack").select_option("live")
+    expect(button(dialog, "Replace the data")).to_be_disabled()
+    dialog.get_by_label("Sanitizer").fill("web sh -c 'echo nobody >/data/customer'")
+    dialog.get_by_label("Type staging").fill("staging")
+    expect(dialog).to_contain_text("staging gets the data of live")
+    expect(dialog.locator(".loss")).not_to_have_count(0)
+    check_page(page)
+
+    button(dialog, "Replace the data").click()
+
+    expect(card(page, "Deployment 2")).to_contain_text("Sanitized data of live")
+    expect(status(card(page, "Deployment 2"))).to_have_text("healthy", timeout=300_000)
+    assert run_in("staging", "cat /data/origin /data/customer").split() == ["live", "nobody"]
+    assert run_in("live", "cat /data/customer") == "ada"
+    check_page(page)
+
+
 def test_one_server_offers_no_backup_without_a_destination(page: Page, lab: Cluster) -> None:
     deploy_healthy(page, lab, "files")
     visit(page, "volumes/files_data")

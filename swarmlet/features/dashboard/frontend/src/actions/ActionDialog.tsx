@@ -158,9 +158,7 @@ function ActionDialog({ action }: { action: Action }) {
       {canPreview && !preview.error && (
         <Loaded from={losses}>{(data) => <Losses losses={data} isForced={isForced} onForce={setForced} />}</Loaded>
       )}
-      {action.preview && canPreview && (
-        <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>
-      )}
+      {action.preview && canPreview && <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>}
       <Command text={isForced ? `${call.command} --force` : call.command} />
       <div class={action.preview || action.details ? "column" : "column tight sticky"}>
         <Notice text={objection} />
