@@ -282,6 +282,40 @@ def test_receiver_is_told_of_resolved_alerts(page: Page, lab: Cluster) -> None:
     check_both_widths(page)
 
 
+def test_error_is_shown_at_the_control_that_removes_it(lab: Cluster, browser: Browser, tmp_path: Path) -> None:
+    raw_text = re.compile(r"--[a-z]|should match pattern|address\.|options\.")
+    with open_dashboard(lab, browser, lab.token, "400|409|422") as page, closing(StandInForge(tmp_path)) as forge:
+        dialog = page.get_by_role("dialog")
+        visit(page, "alerts")
+        button(page, "Add a receiver").click()
+        dialog.get_by_label(re.compile("^Name")).fill("plain")
+        dialog.get_by_label("Kind").select_option("webhook")
+        dialog.get_by_label(re.compile("^URL")).fill("http://127.0.0.1:1/hook")
+        dialog.get_by_label("Password").fill("secret")
+        expect(dialog.get_by_label("Send without TLS")).to_have_count(0)
+        button(dialog, "Add a receiver").click()
+        expect(dialog.get_by_role("alert")).not_to_contain_text(raw_text)
+        dialog.get_by_label("Send without TLS").check()
+        check_commands(page)
+        check_fits_phone(page)
+        button(dialog, "Add a receiver").click()
+        act(page, "Remove", row(page, "plain"))
+
+        forge.check_out(tmp_path / "checkout").push({"compose.yaml": COMPOSE})
+        visit(page, "stacks/typo/git")
+        button(page, "Connect a repository").click()
+        dialog.get_by_label(re.compile("^Repository")).fill(forge.url)
+        dialog.get_by_label(re.compile("^Access token")).fill(TOKEN)
+        branch = dialog.get_by_label(re.compile("^Branch"))
+        for name in ("two words", "absent"):
+            branch.fill(name)
+            with page.expect_response(re.compile("/git$")):
+                button(dialog, "Connect").click()
+            expect(branch).to_have_attribute("aria-invalid", "true")
+            expect(dialog.get_by_role("alert")).not_to_contain_text(raw_text)
+            check_fits_phone(page)
+
+
 def test_mistyped_contact_address_is_corrected(page: Page, lab: Cluster) -> None:
     settings = ("ingress.acme.directory=https://127.0.0.1:1/directory", "ingress.acme.email=opps@example.org")
     lab.agents[0].cli("cluster", "settings", "set", *settings)

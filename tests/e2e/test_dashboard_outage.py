@@ -53,7 +53,7 @@ def test_pages_name_what_is_down_and_remember_it() -> None:
             check_fits_phone(page)
 
             for agent in (second, third):
-                agent.start(lab.addresses)
+                agent.start(lab.addresses[:3])
             visit(page, "alerts?all=1")
             expect(row(page, "quorum-lost").locator(".badge")).to_have_text("resolved", timeout=MISSED_WITHIN_MS)
             check_fits_phone(page)

@@ -152,5 +152,5 @@ def test_backup_destination_is_refused_with_the_servers_reason(lab: Cluster, bro
 
         button(dialog, "Set the destination").click()
 
-        expect(dialog.get_by_role("alert")).to_contain_text("SIGNATURE")
+        expect(dialog.get_by_role("alert")).to_contain_text("signature we calculated does not match")
         expect(dialog.get_by_role("alert")).not_to_contain_text(re.compile("did not respond| --[a-z]"))

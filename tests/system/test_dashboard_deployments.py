@@ -28,6 +28,7 @@ from tests.system.test_dashboard import (
 pytestmark = pytest.mark.full
 
 COUNTER = "image: swarmlet-demo:latest, command: [counter], stop_grace_period: 0s"
+COMPLETED = "service_completed_successfully"
 NEVER_READY = "healthcheck: {test: [CMD, 'false'], interval: 1s, start_period: 30m}"
 
 
@@ -184,14 +185,17 @@ def test_stack_is_redeployed_with_a_changed_variable_and_rolled_back(page: Page,
 
 
 def test_deploy_anyway_stops_the_old_tasks_first_as_the_report_says(page: Page, lab: Cluster) -> None:
-    def with_script(script: str) -> str:
-        return compose().replace("command: [counter]", f"command: [sh, -c, '{script} && exec counter']")
+    def with_scripts(migration: str, server: str) -> str:
+        common = "image: swarmlet-demo:latest, stop_grace_period: 0s, volumes: ['data:/data']"
+        migrate = f"{common}, command: [sh, -c, '{migration}'], restart: 'no'"
+        web = f"{common}, command: [sh, -c, '{server}'], depends_on: {{migrate: {{condition: {COMPLETED}}}}}"
+        return f"services: {{migrate: {{{migrate}}}, web: {{{web}}}}}\nvolumes: {{data: {{}}}}"
 
-    lab.deploy("orders", with_script("test ! -e /data/migrated"))
+    lab.deploy("orders", with_scripts("true", "until test -e /data/new; do sleep 0.1; done; touch /data/met; exit 1"))
     visit(page, "stacks/orders")
     expect(status(entry(page, 1))).to_have_text("healthy")
     visit(page, "stacks/orders/compose")
-    type_source(page, with_script("touch /data/migrated"))
+    type_source(page, with_scripts("touch /data/new; sleep 2", "exec counter"))
     button(page, "Show plan").click()
     button(page, "Rehearse").click()
     expect(card(page, "Plan")).to_contain_text("Rollback: unsafe.", timeout=300_000)
@@ -203,7 +207,7 @@ def test_deploy_anyway_stops_the_old_tasks_first_as_the_report_says(page: Page, 
     deployed = card(page, "Deployment 3")
     expect(status(deployed)).to_have_text("healthy")
     expect(deployed).to_contain_text("unsafe-rollback:orders (approved by")
-    expect(page.get_by_role("log")).to_contain_text("STOPFIRST")
+    assert lab.agents[0].cli("exec", "orders.web", "ls", "/data").stdout.split() == ["new"]
     visit(page, "stacks/orders")
     expect(status(entry(page, 2))).to_have_text("has risks")
     check_page(page)

@@ -8,6 +8,7 @@ import { Command } from "../components/Command";
 import { Input } from "../components/Input";
 import { Loaded, Notice } from "../components/layout";
 import { addForce, areSameLosses } from "../logic/losses";
+import { findBlame } from "../logic/remedies";
 import { can, readOnlyReason } from "../state/cluster";
 import type { Resource } from "../state/resource";
 import type { Action } from "./action";
@@ -100,7 +101,7 @@ function ActionDialog({ action }: { action: Action }) {
     };
   }, [JSON.stringify(call), canPreview]);
 
-  const { submit, isBusy, error } = useSubmit(async () => {
+  const { submit, isBusy, error, problem } = useSubmit(async () => {
     await action.verify?.(...values);
     if (action.preview) {
       const current = await action.preview.fetch(call);
@@ -130,6 +131,11 @@ function ActionDialog({ action }: { action: Action }) {
     close();
   });
   useLayoutEffect(() => dialog.current?.showModal(), []);
+  const fields = action.fields ?? [];
+  const applies = (index: number) => fields[index]!.isShown?.(...values) ?? true;
+  const blame = findBlame(fields, applies, problem);
+  const isVisible = (index: number) =>
+    applies(index) && (!fields[index]!.isRemedy || blame?.index === index || !!values[index]);
   const forget = () => pending.value === action && (pending.value = null);
   const areLossesAccepted = !!losses.data && (isForced || !losses.data.some((loss) => loss.is_only_copy));
   const hasEffects = !action.preview || (!!preview.data && !action.preview.isFutile?.(preview.data));
@@ -141,13 +147,14 @@ function ActionDialog({ action }: { action: Action }) {
       {action.details}
       <Loaded from={loaded}>
         {() =>
-          action.fields?.map(
+          fields.map(
             (field, index) =>
-              (field.isShown?.(...values) ?? true) && (
+              isVisible(index) && (
                 <Input
                   key={index}
                   field={field}
                   obstacle={field.findObstacle?.(...values)}
+                  fault={blame?.index === index ? blame.remark : undefined}
                   value={values[index]!}
                   onInput={(next) => setValues(values.map((value, at) => (at === index ? next : value)))}
                 />
@@ -162,7 +169,7 @@ function ActionDialog({ action }: { action: Action }) {
       <Command text={isForced ? `${call.command} --force` : call.command} />
       <div class={action.preview || action.details ? "column" : "column tight sticky"}>
         <Notice text={objection} />
-        <Notice tone="bad" text={error || readOnlyReason.value} />
+        <Notice tone="bad" text={blame?.message || error || readOnlyReason.value} />
         <div class="row end">
           <button type="button" disabled={isBusy} onClick={close}>
             {action.dismissLabel ?? "Cancel"}

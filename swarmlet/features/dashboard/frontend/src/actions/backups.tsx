@@ -5,7 +5,7 @@ import type * as api from "../api/schema";
 import { Command } from "../components/Command";
 import { Loaded, Notice } from "../components/layout";
 import { DEFAULT_REPOSITORY, listDestinationKinds } from "../logic/backups";
-import { quote } from "../logic/format";
+import { formatFlag, quote } from "../logic/format";
 import { pageUrl } from "../logic/urls";
 import { can, status } from "../state/cluster";
 import { useApi, type Resource } from "../state/resource";
@@ -45,35 +45,41 @@ const setDestination = (): Action => ({
   permission: "administer",
   fields: [
     { label: "Kind", initial: "s3", options: listDestinationKinds(status.value.data?.nodes_total ?? 1) },
-    { label: "Bucket", placeholder: "s3:HOST/BUCKET/PATH", pattern: "s3:.+", isShown: isKind("s3") },
-    { label: "Access key", isShown: isKind("s3") },
-    { label: "Secret key", kind: "password", isShown: isKind("s3") },
-    { label: "Region", isOptional: true, isShown: isKind("s3") },
-    { label: "Server", placeholder: "sftp://USER@HOST//PATH", pattern: "sftp://.+", isShown: isKind("sftp") },
-    { label: "Private key", kind: "textarea", hint: "Without a passphrase.", isShown: isKind("sftp") },
-    { label: "Host key", kind: "textarea", hint: "As ssh-keyscan prints it.", isShown: isKind("sftp") },
+    { label: "Bucket", path: "access.url", placeholder: "s3:HOST/BUCKET/PATH", pattern: "s3:.+", isShown: isKind("s3") },
+    { label: "Access key", path: "access.access_key", isShown: isKind("s3") },
+    { label: "Secret key", path: "access.secret_key", kind: "password", isShown: isKind("s3") },
+    { label: "Region", path: "access.region", isOptional: true, isShown: isKind("s3") },
+    { label: "Server", path: "access.url", placeholder: "sftp://USER@HOST//PATH", pattern: "sftp://.+", isShown: isKind("sftp") },
+    { label: "Private key", path: "access.ssh_key", kind: "textarea", hint: "Without a passphrase.", isShown: isKind("sftp") },
+    { label: "Host key", path: "access.known_hosts", kind: "textarea", hint: "As ssh-keyscan prints it.", isShown: isKind("sftp") },
     {
       label: "Path",
+      path: "access.url",
       placeholder: "/mnt/backups",
       pattern: "/.+",
       hint: "It must exist on each node that has volumes.",
       isShown: isKind("directory"),
     },
+    { label: "Private CA", path: "access.ca", kind: "textarea", isOptional: true, isRemedy: true, isShown: isKind("s3") },
+    { label: "Password of the repository", path: "access.password", kind: "password", isOptional: true, isRemedy: true },
   ],
-  build(kind, bucket, access_key, secret_key, region, server, key, known_hosts, path) {
+  build(kind, bucket, access_key, secret_key, region, server, key, known_hosts, path, ca, password) {
     const accessByKind: Record<string, Partial<api.RepositoryAccess> & { url: string }> = {
-      s3: { url: bucket, access_key, secret_key, region },
+      s3: { url: bucket, access_key, secret_key, region, ca },
       sftp: { url: server, ssh_key: `${key.trim()}\n`, known_hosts }, // OpenSSH needs the final line break
       directory: { url: path },
       nodes: { url: "nodes" },
     };
     const access = accessByKind[kind]!;
     const url = access.url.replace(/\/+$/, "");
-    const options = kind === "sftp" ? " --ssh-key FILE --known-hosts FILE" : "";
+    const options =
+      formatFlag("--ssh-key FILE --known-hosts FILE", kind === "sftp") +
+      formatFlag("--ca-file FILE", access.ca) +
+      formatFlag("--password-file FILE", password);
     return {
       method: "PUT",
       path: repositoryPath(DEFAULT_REPOSITORY),
-      body: { access: { ...access, url } },
+      body: { access: { ...access, url, password } },
       command: `swarmlet backup repository set ${DEFAULT_REPOSITORY} ${quote(url || "URL")}${options}`,
     };
   },

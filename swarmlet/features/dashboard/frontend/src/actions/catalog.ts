@@ -15,7 +15,7 @@ export const scale = ({ id, desired, asleep, is_stopped }: api.ServiceView): Act
   label: "Scale",
   description: "Set the number of tasks. Zero stops the service.",
   obstacle: is_stopped && STOPPED,
-  fields: [{ label: "Replicas", kind: "number", initial: String(desired), min: 0 }],
+  fields: [{ label: "Replicas", path: "replicas", kind: "number", initial: String(desired), min: 0 }],
   build: (replicas) => ({
     method: "PATCH",
     path: `/v1/services/${id}`,
@@ -106,8 +106,8 @@ export const silence = ({ subject, rule }: api.IncidentView): Action => ({
   description: `Send no notifications about ${rule} for a while.`,
   permission: "operate",
   fields: [
-    { label: "Hours", kind: "number", initial: "2", min: 1 },
-    { label: "Reason", isOptional: true },
+    { label: "Hours", path: "duration_s", kind: "number", initial: "2", min: 1 },
+    { label: "Reason", path: "reason", isOptional: true },
   ],
   build: (hours, reason) => ({
     method: "POST",

@@ -4,6 +4,7 @@ import type * as api from "../api/schema";
 import { Command } from "../components/Command";
 import { formatFlag, quote } from "../logic/format";
 import type { Action } from "./action";
+import { STACK_NAME } from "./stacks";
 
 export const addNode: Action = {
   label: "Add a node",
@@ -74,7 +75,7 @@ export const addReceiver: Action = {
   description: "Alerts are sent to it when they fire. Its URL and password are stored encrypted.",
   permission: "administer",
   fields: [
-    { label: "Name", placeholder: "phone" },
+    { ...STACK_NAME, placeholder: "phone" },
     {
       label: "Kind",
       initial: "apprise",
@@ -84,8 +85,8 @@ export const addReceiver: Action = {
         ["heartbeat", "Heartbeat: a URL of healthchecks.io or Uptime Kuma, called every minute while all is well"],
       ],
     },
-    { label: "URL", placeholder: "https://ntfy.sh/TOPIC" },
-    { label: "Password or token", kind: "password", isOptional: true, isShown: (_name, kind) => kind !== "apprise" },
+    { label: "URL", path: "address.url", placeholder: "https://ntfy.sh/TOPIC" },
+    { label: "Password or token", path: "address.password", kind: "password", isOptional: true, isShown: (_name, kind) => kind !== "apprise" },
     { label: "Only critical alerts", kind: "checkbox", isShown: (_name, kind) => kind !== "heartbeat" },
     {
       label: "Also notify when an alert is resolved",
@@ -93,18 +94,26 @@ export const addReceiver: Action = {
       initial: "1",
       isShown: (_name, kind) => kind !== "heartbeat",
     },
+    {
+      label: "Send without TLS",
+      path: "address.plaintext",
+      kind: "checkbox",
+      hint: "Anybody on the way can then read the alerts and the password.",
+      isRemedy: true,
+    },
   ],
   async verify(name) {
     const { items } = await request<{ items: api.ReceiverView[] }>("GET", "/v1/receivers");
     if (items.some((receiver) => receiver.name === name)) throw new Error(`${name} exists: choose another name.`);
   },
-  build: (name, kind, url, password, onlyCritical, sendsResolved) => ({
+  build: (name, kind, url, password, onlyCritical, sendsResolved, plaintext) => ({
     method: "PUT",
     path: receiverPath(name),
     body: {
       address: {
         kind,
         url,
+        plaintext: !!plaintext,
         ...(kind !== "apprise" && { password }),
       },
       only_critical: !!onlyCritical && kind !== "heartbeat",
@@ -112,6 +121,7 @@ export const addReceiver: Action = {
     },
     command:
       `swarmlet alert receiver set ${quote(name || "NAME")} ${kind} URL` +
+      formatFlag("--plaintext", plaintext) +
       formatFlag("--only-critical", onlyCritical && kind !== "heartbeat") +
       formatFlag("--send-resolved", sendsResolved && kind !== "heartbeat"),
   }),

@@ -19,6 +19,25 @@ export interface GitContext {
 
 const PREVIEW_EXPOSURE = "A preview is as public as the stack that it copies.";
 const KEYS = Object.keys(fillGitForm()) as (keyof GitForm)[];
+const PATHS: Partial<Record<keyof GitForm, string>> = {
+  url: "options.url",
+  branch: "options.branch",
+  path: "options.path",
+  files: "options.files",
+  token: "token",
+  forgeUrl: "forge_url",
+  builds: "options.builds",
+  rehearses: "options.rehearses",
+  check: "options.check",
+  previews: "options.previews.enables",
+  previewsMax: "options.previews.count_max",
+  previewDays: "options.previews.ttl_s",
+  previewData: "options.previews.data_from",
+  previewSecrets: "options.previews.shares_secrets",
+  sanitizer: "options.previews.sanitizer",
+  submodules: "options.submodules",
+  ca: "options.ca",
+};
 const toForm = (values: string[]) => Object.fromEntries(KEYS.map((key, index) => [key, values[index]])) as GitForm;
 const shownIf = (test: (form: GitForm) => unknown) => ({ isShown: (...values: string[]) => !!test(toForm(values)) });
 
@@ -36,7 +55,7 @@ export function connectGit(stack: string, context: GitContext): Action {
     description: stored
       ? "Saving deploys the branch again, unless deploys are paused. The deploy key and the webhook stay the same."
       : "Deploy the branch now, and after each push. Its Compose file replaces the stack's.",
-    fields: KEYS.map((key) => ({ isOptional: true, ...fields[key], initial: before[key] })),
+    fields: KEYS.map((key) => ({ isOptional: true, ...fields[key], path: PATHS[key], initial: before[key] })),
     validate: (...values) => validateForm(stack, toForm(values), context),
     build(...values) {
       const { body, argumentText } = buildGitChange(toForm(values), before);
@@ -167,7 +186,7 @@ const Setup = ({ reply }: { reply: api.FollowReply }) => (
     )}
     <p>
       The options are saved, and the cluster polls the repository. To deploy without delay,
-      {reply.webhook_url ? " add a webhook:" : " open the API with api.listen, and add a webhook:"}
+      {reply.webhook_url ? " add a webhook:" : " open the API with the setting api.public, and add a webhook:"}
     </p>
     <Facts
       facts={{

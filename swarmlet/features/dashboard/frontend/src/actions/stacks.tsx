@@ -14,6 +14,7 @@ import { PLAN } from "./Plan";
 
 export const STACK_NAME: Field = {
   label: "Name",
+  path: "name",
   pattern: "[a-z0-9]([a-z0-9_\\-]*[a-z0-9])?",
   hint: "Lower-case letters, digits, - and _.",
 };
@@ -137,9 +138,10 @@ export const pasteVariables = (stack: string, hasVariables: boolean): Action => 
   confirmLabel: "Store",
   description: `All of them are stored encrypted, or none if a line has an error. ${TAKES_EFFECT}`,
   fields: [
-    { label: "Contents of the file", kind: "textarea", rows: 12, placeholder: "NAME=value" },
+    { label: "Contents of the file", path: "env_file", kind: "textarea", rows: 12, placeholder: "NAME=value" },
     {
       label: "Replace stored values that differ",
+      path: "env_file_replaces",
       kind: "checkbox",
       hint: "The old values cannot be recovered, and a database may still expect its old password.",
       isShown: () => hasVariables,
@@ -205,6 +207,7 @@ export const rotateSecret = (stack: string, kind: api.SecretKind, name: string):
     kind === "config" ? { label: "Value", kind: "textarea" } : VALUE,
     {
       label: "Accept a risk (optional)",
+      path: "accepted_risks",
       hint: "The password of a database is refused until you have changed it there. Then enter the id of that risk.",
       isOptional: true,
     },

@@ -1,5 +1,5 @@
 /** Requests to the public API. All URLs are relative to the page, so any path prefix works. */
-import type { Loss } from "./schema";
+import type { Loss, RemedyView } from "./schema";
 
 const TIMEOUT_MS = 300_000;
 
@@ -8,6 +8,11 @@ export interface Problem {
   title: string;
   status: number;
   detail: string;
+  /** `detail` without `field` and `remedy`. */
+  cause?: string | null;
+  /** The dotted path of the request's field whose value is invalid. */
+  field?: string | null;
+  remedy?: RemedyView | null;
   line?: number;
   column?: number;
   refusals?: { rule: string; detail: string; file?: string; line?: number; column?: number }[] | null;

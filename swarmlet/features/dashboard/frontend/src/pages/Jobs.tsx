@@ -5,8 +5,8 @@ import type { JobRunView, JobView } from "../api/schema";
 import { Search } from "../components/controls";
 import { Card, Loaded, Notice, Page } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
-import { Link } from "../components/values";
-import { formatDuration } from "../logic/format";
+import { Link, Time } from "../components/values";
+import { formatCount, formatDuration } from "../logic/format";
 import { MergedLogs } from "../panels/Logs";
 import { useApi } from "../state/resource";
 
@@ -25,6 +25,7 @@ export function JobsPage() {
               }
               columns={[
                 linkColumn("Job", "services", (job) => job.id),
+                badgeColumn("Status", (job) => job.status),
                 badgeColumn("Last run", (job) => job.last?.state ?? "none"),
                 timeColumn("Started", (job) => job.last?.started_at),
                 {
@@ -39,7 +40,7 @@ export function JobsPage() {
                     ),
                 },
                 timeColumn("Next run", (job) => job.next_at),
-                { title: "Problem", value: (job) => job.problem || job.last?.reason || "", wraps: true },
+                { title: "Problem", value: describeProblem, cell: (job) => <Problem job={job} />, wraps: true },
                 { title: "Action", cell: (job) => <ActionButton action={runJob(job)} /> },
               ]}
             />
@@ -47,6 +48,22 @@ export function JobsPage() {
         </Loaded>
       </Card>
     </Page>
+  );
+}
+
+const describeProblem = (job: JobView) => job.problem || job.last?.reason || "";
+
+function Problem({ job }: { job: JobView }) {
+  if (!job.missed && !describeProblem(job)) return null;
+  return (
+    <>
+      {describeProblem(job)}
+      {job.missed > 0 && (
+        <small>
+          {formatCount(job.missed, "missed run")}, the last <Time at={job.missed_last} />
+        </small>
+      )}
+    </>
   );
 }
 

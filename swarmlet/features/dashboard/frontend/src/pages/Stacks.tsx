@@ -190,6 +190,7 @@ function StackCard({
           <Badge state={deployment.status} />
         </div>
       ))}
+      <Notice tone={toneOf(state)} text={stack?.state_reason} />
       <Notice text={stack?.problem || unsettled.map((deployment) => deployment.problem)} />
       <Bar share={sum("ready") / sum("desired")} tone={toneOf(state)} />
       <p class="muted">
@@ -302,13 +303,14 @@ function Actions({ stack, clone, isEditable }: { stack: StackView; clone?: Clone
 }
 
 function Notices({ stack, follow, clone }: Props) {
-  const problems = (stack?.services ?? []).map(
-    ({ id, verdict, problem }) => (verdict || problem) && `${id}: ${verdict || problem}`,
-  );
+  // The stack's own reason covers the services that an outage affects.
+  const services = stack?.services.filter((service) => !(service.is_affected_by_outage && stack.state_reason)) ?? [];
+  const problems = services.map(({ id, verdict, problem }) => (verdict || problem) && `${id}: ${verdict || problem}`);
   return (
     <>
       <Notice tone="bad" text={clone?.error} />
       <Notice tone="busy" text={clone?.progress} />
+      {stack && <Notice tone={toneOf(stack.state)} text={stack.state_reason} />}
       <Notice text={[stack?.problem, ...problems, ...(clone?.warnings ?? []), ...(follow?.remarks ?? [])]} />
     </>
   );

@@ -6,7 +6,7 @@ import { Search } from "../components/controls";
 import { Card, Facts, Loaded, Notice, Page } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
 import { Badge, Link, Links, Time } from "../components/values";
-import { formatBytes, formatDuration, quote, UNKNOWN } from "../logic/format";
+import { formatBytes, formatCount, formatDuration, quote, UNKNOWN } from "../logic/format";
 import { describeReplicas, lagOf, volumeHealth } from "../logic/health";
 import { can } from "../state/cluster";
 import { useApi } from "../state/resource";
@@ -132,7 +132,7 @@ export function VolumePage({ id }: { id: string }) {
                     value: ({ is_in_sync }) => (is_in_sync === null ? null : is_in_sync ? "yes" : "no"),
                   },
                   { title: "Size", cell: (copy) => formatBytes(copy.used_bytes) },
-                  { title: "Free space", cell: (copy) => formatBytes(copy.free_bytes) },
+                  { title: "Free space", cell: ({ free_bytes, free_inodes }) => formatBytes(free_bytes) + (free_inodes === null ? "" : `, ${formatCount(free_inodes, "inode")}`) },
                   {
                     title: "Problem",
                     value: (copy) => (copy.is_available ? copy.error : "The node does not respond."),

@@ -10,12 +10,14 @@ import { Command } from "../components/Command";
 import { Input } from "../components/Input";
 import { Card, Facts, Notice } from "../components/layout";
 import { formatCount } from "../logic/format";
+import { findBlame, formatSentence } from "../logic/remedies";
 import { formatInstall, type Choices } from "../logic/templates";
 import { stripEscapes } from "../logic/text";
 import { fillPath } from "../logic/urls";
 import { readOnlyReason } from "../state/cluster";
 import { Editor } from "./Editor";
 
+const DOMAIN = { label: "Domain", path: "domain", isOptional: true };
 const REVIEW_CHANGED = "The review has changed, so nothing was installed. Read it, and install again.";
 
 /** Return the parts of a review that the user accepts by installing. */
@@ -37,7 +39,7 @@ export function Installation({ template, source }: { template: TemplateView; sou
     return request("POST", fillPath(route, { stack }), body);
   }
 
-  const { submit, isBusy, error } = useSubmit(async () => {
+  const { submit, isBusy, error, problem } = useSubmit(async () => {
     const current = await send("/v1/dry-run/stacks/{stack}/template");
     const missing = current.settings.filter((setting) => setting.is_missing);
     setRequiredNames([...requiredNames, ...missing.map(({ name }) => name)]);
@@ -47,6 +49,8 @@ export function Installation({ template, source }: { template: TemplateView; sou
     const { deployment } = await send("/v1/stacks/{stack}/template");
     showDeployment(choices.stack, deployment!);
   });
+  const domainBlame = findBlame([DOMAIN], () => true, problem);
+  const domainRemedy = isCurrent && reply?.remedy?.field === DOMAIN.path ? formatSentence(reply.remedy.text) : undefined;
   useEffect(() => void (objection || submit()), []);
 
   function renderSetting(setting: TemplateSettingView) {
@@ -68,7 +72,8 @@ export function Installation({ template, source }: { template: TemplateView; sou
         <form class="entry column narrow" onSubmit={submit}>
           <Input field={STACK_NAME} value={choices.stack} onInput={(stack) => setChoices({ ...choices, stack })} />
           <Input
-            field={{ label: "Domain", placeholder: reply?.domain, isOptional: true }}
+            field={{ ...DOMAIN, placeholder: reply?.domain }}
+            fault={domainBlame?.remark ?? domainRemedy}
             value={choices.domain}
             onInput={(domain) => setChoices({ ...choices, domain: domain.trim().toLowerCase() })}
           />
@@ -82,7 +87,7 @@ export function Installation({ template, source }: { template: TemplateView; sou
           {reply && <Review reply={reply} />}
           <Command text={formatInstall(template.id, source, choices, settings)} />
           <Notice text={objection} />
-          <Notice tone="bad" text={error} />
+          <Notice tone="bad" text={domainBlame?.message ?? error} />
           <div class="row">
             <button class="primary" disabled={isBusy || !!objection}>
               {isReady ? "Install" : "Check again"}
