@@ -2,7 +2,7 @@
 import { request } from "../api/http";
 import type * as api from "../api/schema";
 import { Command } from "../components/Command";
-import { formatFlag, quote } from "../logic/format";
+import { formatFlag, formatOption, quote } from "../logic/format";
 import type { Action } from "./action";
 import { STACK_NAME } from "./stacks";
 
@@ -86,7 +86,14 @@ export const addReceiver: Action = {
       ],
     },
     { label: "URL", path: "address.url", placeholder: "https://ntfy.sh/TOPIC" },
-    { label: "Password or token", path: "address.password", kind: "password", isOptional: true, isShown: (_name, kind) => kind !== "apprise" },
+    { label: "User", path: "address.user", isOptional: true, isRemedy: true },
+    {
+      label: "Password or token",
+      path: "address.password",
+      kind: "password",
+      isOptional: true,
+      isShown: (_name, kind) => kind !== "apprise",
+    },
     { label: "Only critical alerts", kind: "checkbox", isShown: (_name, kind) => kind !== "heartbeat" },
     {
       label: "Also notify when an alert is resolved",
@@ -106,7 +113,7 @@ export const addReceiver: Action = {
     const { items } = await request<{ items: api.ReceiverView[] }>("GET", "/v1/receivers");
     if (items.some((receiver) => receiver.name === name)) throw new Error(`${name} exists: choose another name.`);
   },
-  build: (name, kind, url, password, onlyCritical, sendsResolved, plaintext) => ({
+  build: (name, kind, url, user, password, onlyCritical, sendsResolved, plaintext) => ({
     method: "PUT",
     path: receiverPath(name),
     body: {
@@ -114,13 +121,14 @@ export const addReceiver: Action = {
         kind,
         url,
         plaintext: !!plaintext,
-        ...(kind !== "apprise" && { password }),
+        ...(kind !== "apprise" && { user, password }),
       },
       only_critical: !!onlyCritical && kind !== "heartbeat",
       send_resolved: !!sendsResolved && kind !== "heartbeat",
     },
     command:
       `swarmlet alert receiver set ${quote(name || "NAME")} ${kind} URL` +
+      formatOption("--user", user) +
       formatFlag("--plaintext", plaintext) +
       formatFlag("--only-critical", onlyCritical && kind !== "heartbeat") +
       formatFlag("--send-resolved", sendsResolved && kind !== "heartbeat"),

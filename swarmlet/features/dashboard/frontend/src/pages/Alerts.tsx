@@ -53,7 +53,9 @@ export function AlertsPage() {
                   wraps: true,
                 },
                 timeColumn("Opened", (incident) => incident.opened_at),
-              ...(getParameter("all") ? [timeColumn<IncidentView>("Resolved", (incident) => incident.resolved_at)] : []),
+                ...(getParameter("all")
+                  ? [timeColumn<IncidentView>("Resolved", (incident) => incident.resolved_at)]
+                  : []),
                 {
                   title: "Delivery",
                   value: ({ deliveries }) =>

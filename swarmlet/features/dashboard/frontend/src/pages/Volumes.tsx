@@ -132,7 +132,11 @@ export function VolumePage({ id }: { id: string }) {
                     value: ({ is_in_sync }) => (is_in_sync === null ? null : is_in_sync ? "yes" : "no"),
                   },
                   { title: "Size", cell: (copy) => formatBytes(copy.used_bytes) },
-                  { title: "Free space", cell: ({ free_bytes, free_inodes }) => formatBytes(free_bytes) + (free_inodes === null ? "" : `, ${formatCount(free_inodes, "inode")}`) },
+                  {
+                    title: "Free space",
+                    cell: ({ free_bytes, free_inodes }) =>
+                      formatBytes(free_bytes) + (free_inodes === null ? "" : `, ${formatCount(free_inodes, "inode")}`),
+                  },
                   {
                     title: "Problem",
                     value: (copy) => (copy.is_available ? copy.error : "The node does not respond."),

@@ -50,7 +50,8 @@ export function Installation({ template, source }: { template: TemplateView; sou
     showDeployment(choices.stack, deployment!);
   });
   const domainBlame = findBlame([DOMAIN], () => true, problem);
-  const domainRemedy = isCurrent && reply?.remedy?.field === DOMAIN.path ? formatSentence(reply.remedy.text) : undefined;
+  const domainRemedy =
+    isCurrent && reply?.remedy?.field === DOMAIN.path ? formatSentence(reply.remedy.text) : undefined;
   useEffect(() => void (objection || submit()), []);
 
   function renderSetting(setting: TemplateSettingView) {
