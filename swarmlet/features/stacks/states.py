@@ -19,7 +19,8 @@ class StackSummary(NamedTuple):
 def summarize_services(services: Sequence[ServiceView]) -> StackSummary:
     """Return the state of a stack, which follows the worst state among its services."""
     states = {view.state for view in services}
-    if ServiceState.FAILING in states:
+    # A service that finds no room without an absent node is failing too, but the absence is the cause to show.
+    if any(view.state is ServiceState.FAILING and not view.is_affected_by_outage for view in services):
         return StackSummary(ServiceState.FAILING)
     if down := [view for view in services if view.is_down]:
         return StackSummary(ServiceState.DOWN, _explain(down))

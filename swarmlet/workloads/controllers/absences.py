@@ -3,7 +3,6 @@
 Everything here is one node's view. A node without a quorum cannot tell dead peers from its own isolation.
 """
 
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
 
@@ -23,6 +22,7 @@ from swarmlet.workloads.controllers.convergence import Judge
 from swarmlet.workloads.controllers.services.outage import is_meant_to_serve
 
 NAMES_SHOWN_MAX = 5
+WITHOUT_LEADER = "Nothing is changed, replaced or scheduled until there is a leader."
 
 
 class Impact(StrEnum):
@@ -53,8 +53,9 @@ class Absences:
         inputs = judge.inputs
         self._judge = judge
         self._state = inputs.state
-        self.working_voters = find_working_voters(inputs.voters, inputs.observed, local_node)
-        has_majority = len(self.working_voters) >= majority(len(inputs.voters))
+        self._local_node = local_node
+        self._working_voters = _find_working_voters(inputs.voters, inputs.observed, local_node)
+        has_majority = len(self._working_voters) >= majority(len(inputs.voters))
         self.lacks_quorum = inputs.leader is None and bool(inputs.voters) and not has_majority
         """Whether there is no leader, and too few voters to elect one."""
         self.nodes = _find_absent_nodes(inputs.state, inputs.observed, self.lacks_quorum) - {local_node}
@@ -62,8 +63,15 @@ class Absences:
 
     def name_nodes(self, nodes: Iterable[NodeId]) -> list[str]:
         """Return the sorted names of nodes."""
-        members = self._state.nodes
-        return sorted(members[node].value.name if node in members else node for node in nodes)
+        names = []
+        for node in nodes:
+            stored = self._state.nodes.get(node) or self._state.identities.get(node)
+            names.append(stored.value.name if stored else node)
+        return sorted(names)
+
+    def format_nodes(self, nodes: Iterable[NodeId]) -> str:
+        """Return a short list of the nodes' names."""
+        return format_name_list(self.name_nodes(nodes), NAMES_SHOWN_MAX)
 
     def find_effect(self, service: Service) -> Effect | None:
         """Return the effect on a service, or None if it is not affected."""
@@ -74,14 +82,32 @@ class Absences:
             self._effects[service.id] = self._assess(self._judge.take_census(service))
         return self._effects[service.id]
 
-    def list_effects(self) -> dict[ServiceId, Effect]:
-        """Return the effects on all services, except those of clones and test restores."""
-        effects = {}
-        for id_, stored in self._state.services.items():
-            is_production = not self._state.is_copy(stored.value.stack)
-            if is_production and (effect := self.find_effect(stored.value)):
-                effects[id_] = effect
-        return effects
+    def list_impacts(self, node: NodeId | None = None) -> dict[ServiceId, Impact]:
+        """Return the impact on each affected production service: that of the whole outage, or of one node's absence."""
+        impacts = {}
+        for id_, stored in sorted(self._state.services.items()):
+            effect = None if self._state.is_copy(stored.value.stack) else self.find_effect(stored.value)
+            if effect is not None and (node is None or node in effect.nodes):
+                impacts[id_] = effect.impact
+        return impacts
+
+    def describe_lost_quorum(self) -> str:
+        """Describe why this node has no leader, in whole sentences."""
+        inputs = self._judge.inputs
+        (local_name,) = self.name_nodes([self._local_node])
+        counts = f"{len(self._working_voters)} of {len(inputs.voters)} voters"
+        if not self.lacks_quorum:
+            return f"{local_name} has no leader, although it reaches {counts}."
+
+        sentences = [f"There is no quorum: {counts} can vote, and it takes {majority(len(inputs.voters))}."]
+        failing_voters = inputs.voters - self._working_voters
+        responding_voters = {node for node in failing_voters if _responds(node, inputs.observed, self._local_node)}
+        if silent_nodes := self.nodes | (failing_voters - responding_voters):
+            verb = "does" if len(silent_nodes) == 1 else "do"
+            sentences.append(f"{self.format_nodes(silent_nodes)} {verb} not respond, or {local_name} is cut off.")
+        if responding_voters:
+            sentences.append(f"The disk is not writable on {self.format_nodes(responding_voters)}.")
+        return " ".join(sentences)
 
     def _assess(self, census: Census) -> Effect | None:
         service = census.service
@@ -160,35 +186,21 @@ class Absences:
 
     def _describe_nodes(self, nodes: Collection[NodeId]) -> str:
         verb = "is" if len(nodes) == 1 else "are"
-        return f"{format_name_list(self.name_nodes(nodes), NAMES_SHOWN_MAX)}, which {verb} not up"
+        return f"{self.format_nodes(nodes)}, which {verb} not up"
 
 
-def find_working_voters(voters: Iterable[NodeId], observed: ObservedState, local_node: NodeId) -> frozenset[NodeId]:
-    """Return the voters that could take part in an election: those that respond, and can write to their disk."""
-    working = set()
-    for voter in voters:
-        node = observed.nodes.get(voter)
-        has_failed_disk = node is not None and node.node_problems.disk_failed
-        if (voter == local_node or observed.liveness(voter) is Liveness.ALIVE) and not has_failed_disk:
-            working.add(voter)
-    return frozenset(working)
+def select_services(impacts: Mapping[ServiceId, Impact], impact: Impact) -> list[ServiceId]:
+    """Return the sorted services with one impact."""
+    return sorted(service for service in impacts if impacts[service] is impact)
 
 
-def group_by_impact(effects: Mapping[ServiceId, Effect]) -> dict[Impact, list[ServiceId]]:
-    """Return the sorted services of each impact that occurs."""
-    services = defaultdict[Impact, list[ServiceId]](list)
-    for service, effect in sorted(effects.items()):
-        services[effect.impact].append(service)
-    return dict(services)
-
-
-def describe_impacts(services: Mapping[Impact, Collection[ServiceId]]) -> list[str]:
+def describe_impacts(impacts: Mapping[ServiceId, Impact]) -> str:
     """Return a sentence for each impact that occurs, the worst first, such as `Down: shop.db, shop.web.`."""
     sentences = []
     for impact in Impact:
-        if services.get(impact):
-            sentences.append(f"{impact.capitalize()}: {format_name_list(sorted(services[impact]), NAMES_SHOWN_MAX)}.")
-    return sentences
+        if services := select_services(impacts, impact):
+            sentences.append(f"{impact.capitalize()}: {format_name_list(services, NAMES_SHOWN_MAX)}.")
+    return " ".join(sentences)
 
 
 def list_volumes(state: ClusterState, service: Service) -> list[Volume]:
@@ -208,3 +220,18 @@ def _find_absent_nodes(state: ClusterState, observed: ObservedState, lacks_quoru
         if liveness is not Liveness.ALIVE and not is_only_suspected:
             absent.add(node)
     return frozenset(absent)
+
+
+def _find_working_voters(voters: Iterable[NodeId], observed: ObservedState, local_node: NodeId) -> frozenset[NodeId]:
+    """Return the voters that could take part in an election: those that respond, and can write to their disk."""
+    working = set()
+    for voter in voters:
+        node = observed.nodes.get(voter)
+        has_failed_disk = node is not None and node.node_problems.disk_failed
+        if _responds(voter, observed, local_node) and not has_failed_disk:
+            working.add(voter)
+    return frozenset(working)
+
+
+def _responds(node: NodeId, observed: ObservedState, local_node: NodeId) -> bool:
+    return node == local_node or observed.liveness(node) is Liveness.ALIVE

@@ -20,7 +20,6 @@ from swarmlet.cluster.transport.id_lists import IdList
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
-from swarmlet.model.voting import majority
 from swarmlet.workloads.controllers.nodes import failure_detection
 from swarmlet.workloads.controllers.nodes.failure_detection import (
     SILENT,
@@ -96,26 +95,13 @@ class FailureQuorum:
         return verdicts
 
     def problems(self) -> list[str]:
-        """Return warnings about a lost quorum and, on the leader, unconfirmed node failures."""
-        voters = self._consensus.raft.membership.voters
-        observed = self._membership.observed()
-        messages = []
-
-        reachable_count = failure_detection.count_reachable_voters(self._consensus.node_id, voters, observed)
-        needed_count = majority(len(voters))
-        if reachable_count < needed_count and voters:
-            messages.append(
-                f"no quorum: {reachable_count} of {len(voters)} voters reachable, {needed_count} are needed: "
-                "nothing is changed or rescheduled, and tasks that need a lease do not run"
-            )
-
-        if self._consensus.is_leader:
-            for name in self._unconfirmed_names():
-                messages.append(
-                    f"{name} appears down from this node, but no majority of voters confirms it: its tasks are not "
-                    "replaced"
-                )
-        return messages
+        """Return the leader's warnings about node failures that no majority confirms."""
+        if not self._consensus.is_leader:
+            return []
+        return [
+            f"{name} appears down from this node, but no majority of voters confirms it: its tasks are not replaced"
+            for name in self._unconfirmed_names()
+        ]
 
     def _unconfirmed_names(self) -> list[str]:
         """Return the names of the nodes recorded as up that this node, but no majority, sees as failed."""

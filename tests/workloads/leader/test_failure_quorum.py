@@ -67,6 +67,6 @@ async def test_failed_node_is_marked_down_but_an_isolated_leader_marks_none_down
         assert leader.failure_quorum.problems() == []
 
         await nodes.stop(nodes.name_of(second))
-        await until(lambda: any("no quorum: 1 of 3 voters" in problem for problem in leader.failure_quorum.problems()))
+        await until(lambda: leader.consensus.leader_id is None)
         assert second.id not in leader.failure_quorum.confirmed_failures()
         assert status(second.id) is NodeStatus.UP

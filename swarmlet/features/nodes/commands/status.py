@@ -44,3 +44,5 @@ def status() -> None:
         print(f"outlook   No other stack fares worse. 'swarmlet status -o json' lists all {len(view.server_losses)}.")
     for problem in view.problems:
         print_text(f"problem   {problem}")
+    for note in view.notes:
+        print_text(f"note      {note}")

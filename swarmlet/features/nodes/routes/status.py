@@ -8,24 +8,30 @@ from swarmlet.api.call import DESCRIBES_THIS_NODE, Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import RaftRole
 from swarmlet.api.schema.nodes import NodeView
-from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_views
 from swarmlet.features.images.views import list_builders
+from swarmlet.features.ingress.lookup import resolve_hosts
 from swarmlet.features.nodes import endpoints
+from swarmlet.features.nodes.notes import HostLookups, list_notes
+from swarmlet.features.nodes.problems import report_problems
 from swarmlet.features.nodes.published_passwords import list_published_passwords
 from swarmlet.features.nodes.schema.cluster import StatusView
 from swarmlet.features.nodes.views import node_views
-from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.access import Permission
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
-from swarmlet.model.quantities import format_name_list
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.workloads.admission.policies.notices import expiring_exception_warnings
 from swarmlet.workloads.admission.volume_warnings import single_voter_warnings
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 
+HOST_LOOKUPS = web.AppKey("lookups of the routes' hosts", HostLookups)
 routes = Routes()
+
+
+@routes.setup
+def _add_host_lookups(app: web.Application) -> None:
+    app[HOST_LOOKUPS] = HostLookups(resolve_hosts)
 
 
 @routes.handle(endpoints.CHECK_HEALTH)
@@ -53,23 +59,16 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
 
     all_node_views = node_views(snapshot)
-    node_problems = _list_node_problems(snapshot, all_node_views, agent.node_id)
+    node_problems = _list_node_problems(all_node_views, agent.node_id)
     for decision in snapshot.pool_decisions:
         if decision.problem:
             node_problems.append(f"node pool {decision.pool}: {decision.message}")
 
+    report = report_problems(snapshot, principal, services)
     service_problems = []
-    for view in services:
-        if view.is_down:
-            service_problems.append(f"{view.id} is down: {view.problem or 'no task is ready'}")
-        # A healthy service can have only port problems, which the nodes' problems list already. Jobs are an exception:
-        # a scheduled job counts as healthy even if its runs are blocked.
-        elif view.problem and (view.state is not ServiceState.HEALTHY or view.mode.endswith("-job")):
-            service_problems.append(f"{view.id}: {view.problem}")
     for stack in filter(is_counted, sorted(snapshot.state.stacks)):
         service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)
     service_problems += list_deployment_problems(snapshot.state, is_counted)
-    service_problems += volume_problems(snapshot, principal)
     service_problems += list_published_passwords(snapshot.state, agent.vault, principal)
     all_services = [stored.value for _, stored in sorted(snapshot.state.services.items())]
     counted_services = [service for service in all_services if is_counted(service.stack)]
@@ -77,7 +76,9 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
 
     may_read_nodes = principal.has_permission(Permission.READ)  # cluster-wide
     # A caller who may read only some stacks sees nothing about nodes.
-    problems = [*agent.problems(), *node_problems, *service_problems] if may_read_nodes else service_problems
+    problems = [*report.problems, *service_problems]
+    if may_read_nodes:
+        problems += [*agent.problems(), *node_problems]
 
     architectures = [node.facts.architecture for node in nodes if node.facts]
     platforms = {f"linux/{normalize_architecture(name)}" for name in architectures if name}
@@ -108,21 +109,17 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         needing_reboot=[view.name for view in all_node_views if view.reboot_reason and may_read_nodes],
         reboot_activity=_describe_reboot(snapshot) if may_read_nodes else "",
         problems=problems,
+        outage=report.outage,
+        notes=await list_notes(snapshot, is_counted, services, call.request.app[HOST_LOOKUPS]),
     )
 
 
-def _list_node_problems(snapshot: ClusterSnapshot, views: list[NodeView], local_node: NodeId) -> list[str]:
-    """List the problems of the other nodes. The local node's come from its components."""
+def _list_node_problems(views: list[NodeView], local_node: NodeId) -> list[str]:
+    """List the problems that the other nodes report. The local node's come from its components."""
     problems = []
-    silent_names = []
     for view in views:
-        if view.id == local_node:
-            continue
-        problems += [f"{view.name}: {problem}" for problem in view.problems]
-        if snapshot.is_unaccounted_for(NodeId(view.id)):
-            silent_names.append(view.name)
-    if silent_names:
-        problems.append(f"This node has no contact with {format_name_list(silent_names)}. See 'swarmlet machine ls'.")
+        if view.id != local_node:
+            problems += [f"{view.name}: {problem}" for problem in view.problems]
     return problems
 
 

@@ -9,6 +9,21 @@ from swarmlet.api.schema.nodes import TaintView
 from swarmlet.model.warnings import WarningText
 
 
+class OutageView(ApiModel):
+    """The nodes that are absent, and the services that they affect, as seen by the responding node."""
+
+    has_quorum: bool
+    nodes: list[str]
+    down: list[str]
+    """The ids of the services that do not serve."""
+    degraded: list[str]
+    """The services that serve with too few tasks."""
+    blocked: list[str]
+    """The jobs and services whose runs or updates wait."""
+    problem: str
+    """The one entry of the status's problems that covers all this."""
+
+
 class StatusView(ApiModel):
     """A summary of the cluster as seen by the responding node."""
 
@@ -39,7 +54,10 @@ class StatusView(ApiModel):
     reboot_activity: str = ""
     """What the rolling reboot is doing, if one is in progress."""
     problems: list[str]
-    """The current problems of this node and the cluster, one line each."""
+    """The current problems of this node and the cluster, one line for each cause."""
+    outage: OutageView | None = None
+    notes: list[str] = Field(default_factory=list)
+    """Standing conditions that may be intended, such as a certificate that browsers do not trust."""
 
 
 EVENTS_TYPE = "text/event-stream"

@@ -89,14 +89,6 @@ def _failed_by_majority(
     return frozenset(node for node, votes in votes_by_node.items() if votes >= votes_needed)
 
 
-def count_reachable_voters(local_node: NodeId, voters: frozenset[NodeId], observed: ObservedState) -> int:
-    """Count the voters that this node sees as alive, including itself.
-
-    Suspected voters do not count: an isolated node suspects everyone but declares nobody dead for a while.
-    """
-    return sum(voter == local_node or observed.liveness(voter) is Liveness.ALIVE for voter in voters)
-
-
 TCP_PROBE_INTERVAL_S = 1.0
 """The interval at which the leader tries to connect to a host whose agent has stopped responding to gossip."""
 TCP_PROBE_TIMEOUT_S = 0.5

@@ -10,7 +10,6 @@ from swarmlet.model.voting import majority
 from swarmlet.workloads.controllers.nodes.failure_detection import (
     FAILURE_REPORT_TTL_S,
     FailureReport,
-    count_reachable_voters,
     locally_failed_nodes,
     quorum_failed_nodes,
 )
@@ -118,9 +117,5 @@ def test_never_seen_node_is_reported_as_failed_after_the_listening_period() -> N
     assert locally_failed_nodes(A, observed, [A, B], 30.0, 30.0) == {B}
 
 
-def test_reachable_voter_count_includes_the_local_node() -> None:
-    observed = seen(b=Liveness.SUSPECT, c=Liveness.DEAD, d=Liveness.LEFT, e=Liveness.ALIVE)
-
-    assert count_reachable_voters(A, voters(A, B, C, D, E), observed) == 2
-    assert count_reachable_voters(X, voters(A, B, C), observed) == 0
+def test_two_of_three_voters_are_a_majority() -> None:
     assert majority(len(voters(A, B, C))) == 2
