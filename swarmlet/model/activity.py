@@ -64,3 +64,13 @@ def build_activity(
     entry = create_activity(f"{now} {text}", now, stack, text, kind, is_failure)
     is_omitted = find_reserved_purpose(stack) in TEMPORARY_PURPOSES  # only the results of such clones are events
     return Transaction((), () if is_omitted else (put(entry.key, entry),), reason="record an event")
+
+
+def add_event(change: Transaction, now: float, stack: str, text: str) -> Transaction:
+    """Return a requested change with an entry that tells of it, unless it changes nothing.
+
+    Without a stack, the entry is about a node.
+    """
+    if not change.operations:
+        return change
+    return change.merge(build_activity(now, stack, text, kind=ActivityKind.ROLLOUT if stack else ActivityKind.NODE))

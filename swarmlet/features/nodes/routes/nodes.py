@@ -28,7 +28,7 @@ from swarmlet.features.nodes.schema.cluster import (
     RoleChangeReply,
 )
 from swarmlet.features.nodes.views import find_nodes, node_views
-from swarmlet.model.activity import ActivityKind, build_activity
+from swarmlet.model.activity import ActivityKind, add_event, build_activity
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.losses import Loss, LossKind
@@ -73,8 +73,8 @@ async def change_node(call: Call[NodeChange]) -> WriteReply:
         effect = TaintEffect(selector.effect) if selector.effect else None
         untaint.append(TaintSelector(selector.key, effect))
 
-    return await call.commit(
-        lambda state: nodes.build_node_update(
+    def build(state: ClusterState) -> Transaction:
+        update = nodes.build_node_update(
             state,
             name,
             cordoned=request.cordoned,
@@ -83,7 +83,15 @@ async def change_node(call: Call[NodeChange]) -> WriteReply:
             untaint=untaint,
             ssh=request.ssh,
         )
-    )
+        node = nodes.find_stored_node(state, name).value
+        if request.cordoned in (None, node.cordoned):
+            return update
+        action = "cordoned" if request.cordoned else "uncordoned"
+        if node.drain is not None:
+            action = "ended the drain of"
+        return add_event(update, call.now(), "", f"{call.principal.name} {action} node {node.name}")
+
+    return await call.commit(build)
 
 
 @routes.handle(endpoints.DRAIN_NODE)
@@ -101,7 +109,14 @@ async def drain_node(call: Call[DrainRequest]) -> WriteReply:
     node = nodes.find_stored_node(call.state, name).value
     losses += await measure_container_losses(call.agent, call.state.tasks_on(node.id))
     call.declare_losses(losses)
-    return await call.commit(lambda state: nodes.build_node_drain(state, name, now, request.deadline_s))
+    event = f"{call.principal.name} began to drain node {node.name}"
+
+    def build(state: ClusterState) -> Transaction:
+        drain = nodes.build_node_drain(state, name, now, request.deadline_s)
+        is_draining = nodes.find_stored_node(state, name).value.drain is not None
+        return drain if is_draining else add_event(drain, now, "", event)
+
+    return await call.commit(build)
 
 
 @routes.handle(

@@ -19,6 +19,7 @@ from swarmlet.api.service_views import VIEWER_VISIBLE_KEYS, revision_views, serv
 from swarmlet.api.transactions import new_salt
 from swarmlet.features.stacks import endpoints
 from swarmlet.model.access import Permission
+from swarmlet.model.activity import add_event
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.redaction import HIDDEN
@@ -83,8 +84,17 @@ def get_declared(snapshot: ClusterSnapshot, call: Call[None, endpoints.ConfigQue
 async def scale_service(call: Call[ScaleRequest]) -> WriteReply:
     """Set a service's replica count."""
     service = ServiceId(call.path["service"])
-    request = call.body
-    return await call.commit(lambda state: stacks.build_requested_scale(state, service, request.replicas, call.now()))
+    replicas = call.body.replicas
+
+    def build(state: ClusterState) -> Transaction:
+        scaling = stacks.build_requested_scale(state, service, replicas, call.now())
+        before = state.services[service].value
+        if replicas == before.spec.replicas:
+            return scaling
+        text = f"{call.principal.name} scaled {service} from {before.spec.replicas} to {replicas}"
+        return add_event(scaling, call.now(), before.stack, text)
+
+    return await call.commit(build)
 
 
 @routes.handle(endpoints.RESTART_SERVICE)
@@ -103,7 +113,13 @@ async def restart_service(call: Call) -> WriteReply:
         salt = kept_containers.extend_salt(current.spec.template, salt)
         losses = []
     call.declare_losses(losses)
-    return await call.commit(lambda state: stacks.build_restart(state, service, salt))
+
+    def build(state: ClusterState) -> Transaction:
+        stacks.check_not_stopped(state, service, "a rolling restart")
+        text = f"{call.principal.name} began a rolling restart of {service}"
+        return add_event(stacks.build_restart(state, service, salt), call.now(), current.stack, text)
+
+    return await call.commit(build)
 
 
 @routes.view(endpoints.LIST_SERVICE_REVISIONS, in_thread=True)

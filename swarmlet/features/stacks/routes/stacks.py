@@ -25,6 +25,7 @@ from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
 from swarmlet.features.stacks.removal import StackRemoval
 from swarmlet.features.stacks.states import summarize_services
+from swarmlet.model.activity import add_event
 from swarmlet.model.clone_purposes import find_reserved_purpose
 from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.quantities import format_name_list
@@ -42,6 +43,11 @@ from swarmlet.workloads.encryption.variables import (
     list_variable_names,
 )
 
+PAST_TENSES = {
+    stopping.StackAction.STOP: "stopped",
+    stopping.StackAction.START: "started",
+    stopping.StackAction.RESTART: "restarted",
+}
 routes = Routes()
 
 
@@ -75,7 +81,9 @@ async def control_stack(call: Call[ServiceSelection]) -> SelectionReply:
     agent = call.agent
 
     def build(state: ClusterState) -> Transaction:
-        return stopping.build_action(state, agent.membership.observed(), stack, action, names, call.now())
+        change = stopping.build_action(state, agent.membership.observed(), stack, action, names, call.now())
+        subject = format_name_list([f"{stack}.{name}" for name in names]) or stack
+        return add_event(change, call.now(), stack, f"{call.principal.name} {PAST_TENSES[action]} {subject}")
 
     await call.commit(build)
     affected = stopping.select_affected(agent.consensus.replica.state, stack, action, names)
@@ -149,7 +157,11 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
             raise web.HTTPConflict(text=f"another value is stored for {places}: {remedy}")
         call.declare_losses(list_variable_losses(state, call.agent.vault, stack, changes))
         changed[:] = changed_names  # a conflict repeats this function, and only its last result counts
-        return transaction
+        if not changed_names:
+            return transaction
+        noun = "variable" if len(changed_names) == 1 else "variables"
+        text = f"{call.principal.name} changed the {noun} {format_name_list(changed_names)} of {stack}"
+        return add_event(transaction, call.now(), stack, text)
 
     await call.commit(build)
     return VariablesReply(revision=call.revision, changed=changed)

@@ -40,8 +40,11 @@ from swarmlet.model.volumes import Volume
 from swarmlet.workloads.admission import (
     EMPTY_ADMISSION_CONTEXT,
     AdmissionContext,
+    AdmissionError,
+    AdmissionRefusal,
     DesiredChange,
     Initiator,
+    RefusalKind,
     admit_change,
 )
 from swarmlet.workloads.admission.refusals import require_service, require_stack
@@ -524,8 +527,17 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
 
 def build_requested_scale(state: ClusterState, service: ServiceId, replicas: int, now: float) -> Transaction:
     """Return `build_scale` with the time of the request, from which the judge counts. Raises `AdmissionError`."""
+    check_not_stopped(state, service, "scaling it")
     scaling = build_scale(state, service, replicas, now)
     return reduce(Transaction.merge, restart_timers(state, service, now), scaling) if scaling.operations else scaling
+
+
+def check_not_stopped(state: ClusterState, service: ServiceId, request: str) -> None:
+    """Raise `AdmissionError` if a service is stopped, so that a request about its tasks would have no effect."""
+    stored = require_service(state, service)
+    if stored.value.is_stopped:
+        message = f"{service} is stopped, so {request} would do nothing. Run 'swarmlet start {service}' first."
+        raise AdmissionError(AdmissionRefusal("stopped", stored.key, message, RefusalKind.CONFLICT))
 
 
 def build_scale(state: ClusterState, service: ServiceId, replicas: int, now: float = math.inf) -> Transaction:
