@@ -74,7 +74,7 @@ AREAS = {
     # Features.
     "access": "access audit oidc_providers",
     "adoption": "adoption adoption_cluster",
-    "alerts": "alerts",
+    "alerts": "alerts outages",
     "backups": "awkward_applications awkward_databases "
     "backup_matrix backup_protection disasters earlier_backups image_backups recovery saved_deployments "
     "sealed_backups "

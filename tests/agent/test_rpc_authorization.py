@@ -43,6 +43,7 @@ runtime.kind = "process"
 
 CERTIFIED, MEMBER, VOTER = TrustLevel.CERTIFIED, TrustLevel.MEMBER, TrustLevel.VOTER
 REVIEWED = {
+    "alerts.leader_since": (Rpc, VOTER),
     "api.certificate": (Rpc, MEMBER),
     "api.request": (StreamRpc, MEMBER),
     "api.session": (DuplexRpc, MEMBER),

@@ -64,7 +64,7 @@ class Webhook:
 
     def subscribe(self, **options: bool) -> None:
         assert self._cluster is not None
-        requested, expected = self._cluster.alive()[0], {"address": self.address, **options}
+        requested, expected = self._cluster.alive()[0], {"address": self.address, "send_resolved": False, **options}
         eventually("the receiver is set", lambda: requested.request("PUT", "/v1/receivers/lab", expected), 60)
 
     def of(self, rule: str) -> list[WebhookRequest]:

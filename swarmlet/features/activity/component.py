@@ -9,6 +9,7 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty, StepResult, Term
 from swarmlet.features.activity.core import plan_feed
+from swarmlet.features.activity.unstored import UnstoredEvents
 
 
 class ActivityComponent(AgentComponent):
@@ -16,6 +17,7 @@ class ActivityComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
         self._membership = agent.get(ClusterComponent).membership
+        agent.provide(UnstoredEvents())
 
     @override
     def duties(self) -> list[LeaderDuty]:

@@ -11,8 +11,9 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
+from swarmlet.features.activity.unstored import create_witnessed_change, describe_node_status
 from swarmlet.model.activity import ACTIVITY, RESTORE_ENTRY, Activity, ActivityKind, create_activity
-from swarmlet.model.alerts import INCIDENTS
+from swarmlet.model.alerts import INCIDENTS, AlertRule
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
 from swarmlet.model.evidence import TerminationCause
@@ -25,7 +26,9 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.updates import describe_updates
 from swarmlet.model.volumes import OperationKind, OperationStep
+from swarmlet.workloads.controllers.jobs.troubles import describe_missed_run
 from swarmlet.workloads.controllers.nodes.records import RECENT_FAILURES_MAX
+from swarmlet.workloads.controllers.stacks.deployments import is_stranded_update
 
 HOUR_S = 3600.0
 RETENTION_S = 30 * 86_400.0
@@ -40,7 +43,6 @@ OUTCOMES = {
     DeploymentStatus.CANCELLED: "was cancelled",
     DeploymentStatus.SUPERSEDED: "was superseded",
 }
-NODE_STATES = {NodeStatus.UP: "is up", NodeStatus.DOWN: "has stopped responding", NodeStatus.LEFT: "has shut down"}
 CRASH_CAUSES: dict[str, str] = {
     TerminationCause.EXIT: "crashed",
     TerminationCause.OUT_OF_MEMORY: "ran out of memory",
@@ -50,14 +52,30 @@ CRASH_CAUSES: dict[str, str] = {
 }
 
 
+class _NodeChange(NamedTuple):
+    is_up: bool
+    is_witnessed: bool
+
+
 def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[Transaction]:
     """Return the next transaction that brings the feed up to date, if it needs one."""
     stored = state.tables[ACTIVITY].objects
     entries: dict[str, Activity] = {id_: entry.value for id_, entry in stored.items()}
-    sources = (_derive_deploys, _derive_rollouts, _derive_nodes, _derive_volumes, _derive_backups, _derive_alerts)
+    sources = (
+        _derive_deploys,
+        _derive_rollouts,
+        _derive_autoscaling,
+        _derive_missed_runs,
+        _derive_nodes,
+        _derive_volumes,
+        _derive_backups,
+        _derive_alerts,
+    )
     # A stored entry wins over a derived one with the same id, so entries never change.
     for entry in chain(*(derive(state) for derive in sources), _derive_crashes(state, observed, now)):
         entries.setdefault(entry.id, entry)
+    for id_ in _find_repeated_changes(state, entries.values()):
+        del entries[id_]
 
     lasting_entries = [entry for entry in entries.values() if not state.is_temporary_clone(entry.stack)]
     retained = _select_retained(lasting_entries, now)
@@ -68,6 +86,31 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
     if not changes:
         return []
     return [merge_all(changes[:CHANGES_PER_TRANSACTION_MAX], "add and drop events")]
+
+
+def _find_repeated_changes(state: ClusterState, entries: Iterable[Activity]) -> list[str]:
+    """Return the ids of the entries that repeat a node's change which was witnessed while there was no leader.
+
+    A new leader declares such a node down when the quorum is back, which may be hours after the node has failed.
+    """
+    changes_by_text = {}
+    for stored in state.nodes.values():
+        for status in NodeStatus:
+            changes_by_text[describe_node_status(stored.value.name, status)] = stored.value, status
+
+    repeated_ids = []
+    last_changes: dict[NodeId, _NodeChange] = {}
+    node_entries = [entry for entry in entries if entry.text in changes_by_text]
+    for entry in sorted(node_entries, key=lambda entry: (entry.at, entry.id)):
+        node, status = changes_by_text[entry.text]
+        is_witnessed = entry.id == create_witnessed_change(node.id, node.name, status, entry.at).id
+        change = _NodeChange(status is NodeStatus.UP, is_witnessed)
+        last = last_changes.get(node.id)
+        if last is not None and last.is_up == change.is_up and (last.is_witnessed or is_witnessed):
+            repeated_ids.append(entry.id)
+        else:
+            last_changes[node.id] = change
+    return repeated_ids
 
 
 def _select_retained(entries: Iterable[Activity], now: float) -> list[Activity]:
@@ -121,17 +164,13 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
 
         if status in OUTCOMES:
             text = f"{name} by {author} {OUTCOMES[status]}"
+            if status is DeploymentStatus.FAILED and deployment.rolled_back_by:
+                text += ", and so has its rollback"
             if deployment.reason:
                 text += f": {deployment.reason}"
             if deployment.updates:
                 text = f"{text.rstrip('.')}. {_summarize_update(deployment)}"
-            # Alert receivers are notified of `DEPLOY` entries. A withdrawn deployment has no result that they need.
-            is_withdrawn = status in (DeploymentStatus.SUPERSEDED, DeploymentStatus.CANCELLED)
-            # An update has not succeeded before it has settled.
-            is_premature = status is DeploymentStatus.HEALTHY and bool(deployment.updates and deployment.probation)
-            # The deployment that the cluster has undone tells the result, which is a failure.
-            is_undoing = deployment.is_automatic_rollback and not status.is_failure
-            kind = ActivityKind.ROLLOUT if is_withdrawn or is_premature or is_undoing else ActivityKind.DEPLOY
+            kind = ActivityKind.DEPLOY if _is_result(state, deployment) else ActivityKind.ROLLOUT
             yield create_activity(f"{dedup_key} {status}", deployment.ended_at, stack, text, kind, status.is_failure)
 
         probation = deployment.probation
@@ -141,6 +180,24 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
             text += f" {_summarize_update(deployment)}"
             event = f"{dedup_key} settled"
             yield create_activity(event, probation.settled_at, stack, text, ActivityKind.DEPLOY, is_failure=False)
+
+
+def _is_result(state: ClusterState, deployment: Deployment) -> bool:
+    """Return whether receivers are told of a deployment's outcome, which gets exactly one notification."""
+    status = deployment.status
+    if status in (DeploymentStatus.SUPERSEDED, DeploymentStatus.CANCELLED):
+        return False
+    if status is DeploymentStatus.HEALTHY and deployment.updates and deployment.probation:
+        return False  # an update has not succeeded before it has settled
+    if is_stranded_update(deployment):
+        return False  # a critical alert tells this, with the way back
+    if not deployment.is_automatic_rollback:
+        return True
+
+    # The undone deployment tells the result of its rollback. Only a failure after that is news.
+    history = [stored.value for stored in state.deployments[deployment.stack].values()]
+    undone = next((other for other in history if other.rolled_back_by == deployment.number), None)
+    return status.is_failure and (undone is None or undone.status is DeploymentStatus.ROLLED_BACK)
 
 
 def _name_deployment(deployment: Deployment) -> str:
@@ -189,6 +246,24 @@ def _derive_rollouts(state: ClusterState) -> Iterator[Activity]:
             yield create_activity(dedup_key, rollout.started_at, stack, text, ActivityKind.ROLLOUT, is_failure=False)
 
 
+def _derive_autoscaling(state: ClusterState) -> Iterator[Activity]:
+    """Yield the autoscaler's first change of a service in each hour and direction."""
+    for service, stored in state.autoscaling.items():
+        for change in sorted(stored.value.changes, key=lambda change: change.at):
+            text = f"the autoscaler scaled {service} from {change.before} to {change.after}"
+            dedup_key = f"{service} autoscaled {change.after > change.before} {change.at // HOUR_S}"
+            yield create_activity(dedup_key, change.at, stack_of(service), text, ActivityKind.ROLLOUT, is_failure=False)
+
+
+def _derive_missed_runs(state: ClusterState) -> Iterator[Activity]:
+    """Yield an entry for the last scheduled time that each job has missed."""
+    for service, stored in state.jobs.items():
+        if missed_at := stored.value.missed_last:
+            text = f"{service}: {describe_missed_run(missed_at)}"
+            dedup_key = f"{service} missed {missed_at}"
+            yield create_activity(dedup_key, missed_at, stack_of(service), text, ActivityKind.ROLLOUT, is_failure=True)
+
+
 def _derive_crashes(state: ClusterState, observed: ObservedState, now: float) -> Iterator[Activity]:
     """Yield an entry for each service that has crashed in the last hour. Runs of jobs are left out.
 
@@ -222,9 +297,11 @@ def _derive_nodes(state: ClusterState) -> Iterator[Activity]:
             continue
         # Include the recorded failures, so that a failure is listed even if the node has already recovered.
         status_by_time = {node.status_since: node.status, **dict.fromkeys(failures, NodeStatus.DOWN)}
+        if node.status is NodeStatus.DOWN and node.status_since not in failures:
+            del status_by_time[node.status_since]  # only its agent had been gone, which has an entry already
         is_new_record = stored.created == stored.revision  # it has not been written since its creation
         for at, status in status_by_time.items():
-            text = f"node {node.name} {'has joined' if is_new_record else NODE_STATES[status]}"
+            text = f"node {node.name} has joined" if is_new_record else describe_node_status(node.name, status)
             yield create_activity(f"{node.id} {at}", at, "", text, ActivityKind.NODE, status is NodeStatus.DOWN)
 
 
@@ -288,7 +365,8 @@ def _derive_alerts(state: ClusterState) -> Iterator[Activity]:
     """Yield an entry for the opening of each incident, and another for its resolution."""
     for stored in state.tables[INCIDENTS].objects.values():
         incident = stored.value
-        if incident.is_inhibited:
+        # The voter that stores a lost quorum also stores its events, with their own times.
+        if incident.is_inhibited or incident.rule is AlertRule.QUORUM_LOST:
             continue
         dedup_key = f"{incident.id} {incident.opened_at}"
         text = f"{incident.rule} is firing: {incident.summary}"

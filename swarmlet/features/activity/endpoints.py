@@ -24,7 +24,10 @@ class ActivityView(ApiModel):
     text: str
     is_failure: bool
     revision: int
-    """The store revision that added it. Pass the highest one as `after` to get only newer entries."""
+    """The store revision that added it. Pass the highest one as `after` to get only newer entries.
+
+    It is 0 for an event of an outage that still lasts. A request with `after` gets that event once it is stored.
+    """
 
 
 LIST_ACTIVITY = Endpoint(

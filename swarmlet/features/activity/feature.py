@@ -16,4 +16,4 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[routes], components=[ActivityComponent])
 
 
-ACTIVITY = Feature(_load, commands={"events": "swarmlet.features.activity.commands"})
+ACTIVITY = Feature(_load, commands={"events": "swarmlet.features.activity.commands"}, public=("unstored",))

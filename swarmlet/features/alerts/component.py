@@ -12,9 +12,12 @@ from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty
+from swarmlet.features.activity.unstored import UnstoredEvents
 from swarmlet.features.alerts.core.readings import SAMPLE_EVERY_S
 from swarmlet.features.alerts.evaluator import AlertEvaluator
 from swarmlet.features.alerts.gauges import NodeGauges
+from swarmlet.features.alerts.incident_store import MemoryIncidentStore
+from swarmlet.features.alerts.quorum_watch import QuorumWatch
 from swarmlet.features.alerts.receiver_cache import AlertReceiverCache
 from swarmlet.features.diagnosis.summary import summarize_diagnosis
 from swarmlet.node.config import Config
@@ -35,6 +38,7 @@ class AlertsComponent(AgentComponent):
         grace_s = config.scheduling.agent_grace
         self._gauges = NodeGauges(consensus, clocks, agent.get(Runtime), disks, config.alerts.disk_hours * 3600)
         diagnose = partial(summarize_diagnosis, agent)
+        local_incidents = agent.provide(MemoryIncidentStore())
         self._evaluator = AlertEvaluator(
             consensus,
             self._receiver_cache.state,
@@ -45,6 +49,17 @@ class AlertsComponent(AgentComponent):
             diagnose,
             config.cluster,
             grace_s,
+            local_incidents,
+        )
+        self._quorum_watch = QuorumWatch(
+            cluster.data.path,
+            consensus,
+            cluster.network,
+            clocks.now,
+            self._evaluator.build_context,
+            local_incidents,
+            self._evaluator.local_dispatcher,
+            agent.get(UnstoredEvents),
         )
         self._readings = agent.get(LatestAlertReadings)
 
@@ -59,7 +74,7 @@ class AlertsComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._measure, self._save_receivers, self._evaluator.watch_quorum]
+        return [self._measure, self._save_receivers, self._quorum_watch.run]
 
     @override
     def duties(self) -> list[LeaderDuty]:

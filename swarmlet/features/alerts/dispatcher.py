@@ -91,12 +91,19 @@ class AlertDispatcher:
                 )
         for incident in changes.deleted[:CHANGES_PER_PASS_MAX]:
             await store.compare_and_swap(incident, None)
+        self.start_due_deliveries(conditions, unix_now)
+        return changes.opened
 
-        # Start each due delivery, unless it is already running or its receiver has too many running.
-        incidents = {incident.id: incident for incident in store.all()}
-        active_keys = {condition.key for condition in conditions}
+    @property
+    def is_sending(self) -> bool:
+        """Whether a delivery is running."""
+        return bool(self._deliveries_in_flight)
+
+    def start_due_deliveries(self, conditions: Collection[AlertCondition], unix_now: float) -> None:
+        """Start each due delivery, unless it is already running or its receiver has too many running."""
+        incidents = {incident.id: incident for incident in self._term_store.all()}
         for attempt in self._schedule.due_attempts(
-            self._state(), incidents.values(), active_keys, time.monotonic(), unix_now
+            self._state(), incidents.values(), conditions, time.monotonic(), unix_now
         ):
             delivery = (attempt.incident, attempt.receiver)
             if delivery in self._deliveries_in_flight:
@@ -105,7 +112,6 @@ class AlertDispatcher:
             if running_count < CONCURRENT_SENDS_MAX:
                 self._deliveries_in_flight.add(delivery)
                 self._start_sender(self._deliver(attempt, incidents[attempt.incident]))
-        return changes.opened
 
     async def _add_diagnosis(self, incident: Incident) -> Incident:
         """Return the incident with its likely cause (`verdict`), or unchanged if there is no diagnosis in time."""

@@ -1,17 +1,16 @@
-"""Evaluates the alert rules: all of them on the leader, and `quorum-lost` on a voter that has no leader."""
+"""Evaluates the alert rules on the leader. `quorum_watch` reports that there is none."""
 
 from collections.abc import Callable
 from functools import partial
 from math import inf
 
 from swarmlet._util.task_scope import TaskScope
-from swarmlet._util.waiting import sleep_until_next_interval
 from swarmlet.cluster.duty import LeaderDuty, Step, StepResult, Term
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
-from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_quorum_lost, evaluate_cluster_rules
+from swarmlet.features.alerts.core.cluster_rules import AlertContext, evaluate_cluster_rules
 from swarmlet.features.alerts.core.deliveries import delivery_problems
 from swarmlet.features.alerts.core.deployment_rules import (
     evaluate_deployment_rules,
@@ -30,7 +29,6 @@ from swarmlet.features.alerts.deploy_results import DeployResultSender
 from swarmlet.features.alerts.dispatcher import AlertDispatcher, VerdictProvider
 from swarmlet.features.alerts.heartbeat import HeartbeatSender
 from swarmlet.features.alerts.incident_store import MemoryIncidentStore, RaftIncidentStore
-from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.state import ClusterState
 from swarmlet.outbound.rules import OutboundRules
 
@@ -54,7 +52,7 @@ RULES = (
 
 
 class AlertEvaluator:
-    """Evaluator of the alert rules that apply to this node's Raft role."""
+    """Evaluator of the alert rules."""
 
     def __init__(
         self,
@@ -67,6 +65,7 @@ class AlertEvaluator:
         verdict: VerdictProvider,
         cluster: str,
         agent_grace_s: float,
+        local_incidents: MemoryIncidentStore,
     ) -> None:
         self._consensus = consensus
         self._membership = membership
@@ -81,9 +80,9 @@ class AlertEvaluator:
         A cancelled task could not record that it has succeeded, and the next leader would send the alert again.
         """
         self._raft_incidents = RaftIncidentStore(consensus, term=None)
-        self._local_incidents = MemoryIncidentStore()
-        # The leader's incidents are replicated. A voter without a leader can keep its incident only in memory.
-        self._leader_dispatcher, self._voter_dispatcher = (
+        self._local_incidents = local_incidents
+        # The leader's incidents are replicated. A node without a leader must keep its incident itself.
+        self._leader_dispatcher, self.local_dispatcher = (
             AlertDispatcher(store, state, vault, outbound, cluster, verdict, self.senders.spawn)
             for store in (self._raft_incidents, self._local_incidents)
         )
@@ -100,30 +99,13 @@ class AlertEvaluator:
             interval_s=HEALTHY_INTERVAL_S,  # the longest
         )
 
-    async def watch_quorum(self) -> None:
-        """Evaluate `quorum-lost`, which no leader can report, until cancelled."""
-        while True:
-            await sleep_until_next_interval(INTERVAL_S)
-            # Without a quorum the incident cannot be stored, only sent, so it is pointless without receivers.
-            if self._state().tables[RECEIVERS].objects:
-                is_leaderless = self._consensus.is_voter and self._consensus.leader_id is None
-                if not is_leaderless:
-                    # There is a leader again. An alert that reached no receiver shows that only this voter was cut off.
-                    # The leader reports that itself, so the alert is not sent late.
-                    self._local_incidents.drop_undelivered()
-                conditions = []
-                if is_leaderless:
-                    context = self._build_context()
-                    conditions = hold_expected_conditions(context, check_quorum_lost(context))
-                await self._voter_dispatcher.process_conditions(conditions, self._clocks.now())
-
     def _begin_term(self, term: Term) -> Step:
         self._leader_dispatcher.begin_term(RaftIncidentStore(self._consensus, term))
         return partial(self._evaluate_rules, HeartbeatSender(term, self._consensus, self._vault, self._outbound))
 
     async def _evaluate_rules(self, heartbeats: HeartbeatSender) -> StepResult:
         """Run one pass on the leader: send deploy results, evaluate all rules, update incidents, send heartbeats."""
-        context = self._build_context()
+        context = self.build_context()
         self._deploy_results.start_due(context.now)
         conditions: list[AlertCondition] = []
         for rule in RULES:
@@ -139,7 +121,8 @@ class AlertEvaluator:
         incidents = [*self._raft_incidents.all(), *self._local_incidents.all()]
         return [*delivery_problems(self._state(), incidents), *self._deploy_results.problems()]
 
-    def _build_context(self) -> AlertContext:
+    def build_context(self) -> AlertContext:
+        """Return the cluster as this node sees it now."""
         consensus = self._consensus
         unresponsive = set()
         for follower, progress in consensus.raft.replication_progress().items():
@@ -154,4 +137,5 @@ class AlertEvaluator:
             frozenset(unresponsive - {consensus.node_id}),
             self.agent_grace_s,
             self._clocks.clock_jumped_at,
+            has_leader=consensus.leader_id is not None,
         )

@@ -1,4 +1,4 @@
-"""Incident storage: in the cluster state, or in a voter's memory while there is no quorum."""
+"""Incident storage: in the cluster state, or in a node's memory while there is no quorum."""
 
 from typing import Protocol
 
@@ -60,38 +60,44 @@ class RaftIncidentStore:
 
 
 class MemoryIncidentStore:
-    """In-memory incident storage for a voter that has no leader."""
+    """Storage for the one incident of a node that has no leader."""
 
     def __init__(self) -> None:
-        self._incidents: dict[str, Incident] = {}
+        self._incident: Incident | None = None
+        self._is_firing = False
+
+    @property
+    def firing(self) -> Incident | None:
+        """The incident, once the outage has lasted for its hold time."""
+        return self._incident if self._is_firing else None
+
+    @property
+    def pending(self) -> Incident | None:
+        """The incident until then. It is shown, but not sent."""
+        return None if self._is_firing else self._incident
+
+    def set_firing(self, incident: Incident) -> None:
+        """Replace the incident with one that is to be sent."""
+        self._incident = incident
+        self._is_firing = True
+
+    def set_pending(self, incident: Incident | None) -> None:
+        """Replace the incident with one that is not due yet, or with none."""
+        self._incident = incident
+        self._is_firing = False
 
     def all(self) -> list[Incident]:
-        """Return all incidents in memory."""
-        return list(self._incidents.values())
+        """Return the firing incident, if there is one."""
+        return [self.firing] if self.firing else []
 
     def get(self, id_: str) -> Incident | None:
-        """Return the incident with this id, or None."""
-        return self._incidents.get(id_)
+        """Return the firing incident if it has this id."""
+        return self.firing if self.firing and self.firing.id == id_ else None
 
     async def compare_and_swap(self, before: Incident | None, after: Incident | None) -> bool:
-        """Create, update or delete an incident in memory. Return False if `before` is outdated."""
-        if before is not None and self.get(before.id) != before:
+        """Replace the firing incident. Return False if `before` is outdated."""
+        if self.firing != before:
             return False
-        if after is not None:
-            self._incidents[after.id] = after
-        elif before is not None:
-            del self._incidents[before.id]
+        self._incident = after
+        self._is_firing = after is not None
         return True
-
-    def drop_undelivered(self) -> None:
-        """Drop the incidents that reached no receiver, once this voter has a leader again.
-
-        If no alert could be sent, it was this voter that was cut off from the network. The leader reports such a node
-        itself, so a late alert from here would only repeat that.
-        """
-        delivered = {}
-        for incident in self.all():
-            # A resolution is attempted only after the alert itself was delivered.
-            if any(delivery.is_sent or delivery.is_resolution for delivery in incident.deliveries.values()):
-                delivered[incident.id] = incident
-        self._incidents = delivered

@@ -15,11 +15,12 @@ from swarmlet.errors import escape_unprintable, quote_for_message
 from swarmlet.features.alerts import endpoints
 from swarmlet.features.alerts.core.deliveries import describe_delivery, find_silence, stored_incidents
 from swarmlet.features.alerts.endpoints import AlertsQuery
+from swarmlet.features.alerts.incident_store import MemoryIncidentStore
 from swarmlet.features.alerts.schema import IncidentView, ReceiverRequest, ReceiverView, SilenceRequest, SilenceView
 from swarmlet.features.alerts.sending import TEST, AlertNotification, NotificationNotDelivered, notify_receiver
 from swarmlet.model import transaction
 from swarmlet.model.access import Permission
-from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertReceiver, AlertSilence, Incident
+from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertReceiver, AlertSilence, Incident, ReceiverKind
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.losses import Loss, LossKind
@@ -36,17 +37,27 @@ routes = Routes()
 
 @routes.view(endpoints.LIST_ALERTS)
 def list_alerts(snapshot: ClusterSnapshot, call: Call[None, AlertsQuery]) -> list[IncidentView]:
-    """List open incidents, newest first, and with `all` also inhibited and resolved ones."""
+    """List open incidents, newest first, and with `all` also inhibited and resolved ones.
+
+    A node without a leader adds its own `quorum-lost`. The other incidents are then as the last leader has left them.
+    """
+    local = call.agent.get(MemoryIncidentStore)
+    incidents = {incident.id: incident for incident in stored_incidents(snapshot.state)}
+    if unstored := local.firing or local.pending:
+        incidents[unstored.id] = unstored
+
     views = []
-    for incident in sorted(stored_incidents(snapshot.state), key=lambda incident: -incident.opened_at):
+    for incident in sorted(incidents.values(), key=lambda incident: -incident.opened_at):
         is_requested = call.query.all or (incident.resolved_at is None and not incident.is_inhibited)
         if is_requested and call.principal.has_permission(Permission.READ, incident.stack or None):
-            views.append(_view(snapshot, incident))
+            views.append(_view(snapshot, incident, is_pending=incident is local.pending))
     return views
 
 
-def _view(snapshot: ClusterSnapshot, incident: Incident) -> IncidentView:
-    if incident.resolved_at:
+def _view(snapshot: ClusterSnapshot, incident: Incident, *, is_pending: bool) -> IncidentView:
+    if is_pending:
+        state = "pending"
+    elif incident.resolved_at:
         state = "resolved"
     elif incident.is_inhibited:
         state = "inhibited"
@@ -86,6 +97,8 @@ async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
         # The transaction for the data key must commit together with the address that the key encrypts.
         data_key_transaction, encrypt = call.agent.vault.prepare_encryption(state)
         fields: dict[str, Any] = dict(request, address=encrypt(encode(address)))
+        if address.kind is ReceiverKind.HEARTBEAT:
+            fields["send_resolved"] = False
         receiver = AlertReceiver(name=name, kind=address.kind, server=address.server, **fields)
         reason = f"{'heartbeats' if receiver.is_heartbeat else 'alerts'} go to {name} at {address.server}"
         change = transaction.build_write(receiver, receivers.get(name), reason)

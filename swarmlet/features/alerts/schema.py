@@ -19,7 +19,10 @@ class IncidentView(ApiModel):
     """A service id, node name, certificate host, or `cluster`."""
     severity: str
     state: str
-    """`firing`, `silenced`, `inhibited` (by the alert for its cause), `clearing` (its fault is gone) or `resolved`."""
+    """`firing`, `silenced`, `inhibited` (by the alert for its cause), `clearing` (its fault is gone) or `resolved`.
+
+    `quorum-lost` is `pending` for its first seconds, in which it is not sent.
+    """
     summary: str
     verdict: str
     """The cause as diagnosed when the summary was last written."""
@@ -35,12 +38,13 @@ class ReceiverRequest(RequestModel):
 
     address: ReceiverAddress
     only_critical: bool = False
-    send_resolved: bool = False
+    send_resolved: bool = True
+    """Also notify when an alert is resolved. It has no effect on a heartbeat."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if self.address.kind is ReceiverKind.HEARTBEAT and (self.only_critical or self.send_resolved):
-            raise ValueError("a heartbeat gets no notifications: leave out --only-critical and --send-resolved")
+        if self.address.kind is ReceiverKind.HEARTBEAT and self.only_critical:
+            raise ValueError("a heartbeat gets no notifications: leave out --only-critical")
         return self
 
 

@@ -9,6 +9,8 @@ from swarmlet.model.backups import RestoreTest, VolumeBackups
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.observed import LastCrash, Liveness, Phase
+from swarmlet.model.service.autoscale import AutoscalerState, ScaleChange
+from swarmlet.model.service.job import Job
 from swarmlet.model.transaction import Transaction, merge_all, put
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
 from tests.features.backups.support import a_backup
@@ -211,3 +213,21 @@ def test_text_is_one_bounded_line(cluster: FakeCluster) -> None:
 
     (text,) = texts(cluster, "deploy")
     assert text.isprintable() and text.endswith("é...") and len(text.encode()) <= TEXT_BYTES_MAX
+
+
+def test_the_autoscaler_gets_one_entry_per_hour_and_direction(cluster: FakeCluster) -> None:
+    hour = cluster.now // HOUR_S * HOUR_S
+    counts = ((2, 3), (3, 4), (4, 2))
+    changes = [ScaleChange(at=hour + i, before=before, after=after, why="") for i, (before, after) in enumerate(counts)]
+    store(cluster, AutoscalerState(service="shop.web", levels=(), changes=changes))
+
+    assert texts(cluster, "rollout") == [
+        "the autoscaler scaled shop.web from 2 to 3",
+        "the autoscaler scaled shop.web from 4 to 2",
+    ]
+
+
+def test_a_missed_run_is_an_entry(cluster: FakeCluster) -> None:
+    store(cluster, Job(service="shop.report", missed=1, missed_last=60))
+
+    assert texts(cluster, "rollout") == ["shop.report: the run of 1970-01-01 00:01 UTC was missed"]

@@ -74,8 +74,8 @@ def set_receiver(
         bool, typer.Option("--only-critical", help="Send only critical alerts, and no deploy results.")
     ] = False,
     send_resolved: Annotated[
-        bool, typer.Option("--send-resolved", help="Also notify when an alert is resolved.")
-    ] = False,
+        bool, typer.Option("--send-resolved/--no-send-resolved", help="Also notify when an alert is resolved.")
+    ] = True,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Add or replace a receiver. Its URL and password are encrypted and never shown."""

@@ -5,6 +5,7 @@ has a grace period, so an upgrade causes no alert. A drained node may be switche
 """
 
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 
 from msgspec import Struct
 
@@ -23,6 +24,9 @@ from swarmlet.model.quantities import format_duration, format_name_list, format_
 from swarmlet.model.state import ClusterState
 from swarmlet.model.voting import majority
 from swarmlet.network.certificate_hosts import select_certificates
+from swarmlet.workloads.controllers.absences import WITHOUT_LEADER, Absences, Impact, describe_impacts, select_services
+from swarmlet.workloads.controllers.convergence import Judge
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 CLUSTER = "cluster"
 # A hold time is how long a condition must last before its alert fires, like `for` in Prometheus. It is short for a
@@ -43,7 +47,7 @@ DISK_CRITICAL_S = 3600
 NAMES_SHOWN_MAX = 5
 
 
-class AlertContext(Struct, frozen=True):
+class AlertContext(Struct, frozen=True, dict=True):
     """A snapshot of the cluster that alert rules are evaluated against."""
 
     state: ClusterState
@@ -58,6 +62,15 @@ class AlertContext(Struct, frozen=True):
     """How long a node's agent may be stopped, for example for an upgrade, before the node counts as lost."""
     clock_jumped_at: float = 0.0
     """The Unix time of the cluster clock's last jump."""
+    has_leader: bool = True
+
+    @cached_property
+    def absences(self) -> Absences:
+        """The nodes that are absent, and what that does to each service."""
+        # Only the leader's own rules ask while there is a leader.
+        leader = self.local_node if self.has_leader else None
+        inputs = ReconcileInput(self.state, self.observed, self.now, voters=self.voters, leader=leader)
+        return Absences(Judge(inputs), self.local_node)
 
     def node_name(self, node: NodeId) -> str:
         """Return a node's name, or its id if the node is unknown."""
@@ -111,6 +124,8 @@ def check_node_lost(context: AlertContext) -> Iterator[AlertCondition]:
             summary = f"{node.name} is not responding"
         else:
             summary = f"the agent of {node.name} has exited and has not restarted"
+        if down := format_distinct_names(select_services(context.absences.list_impacts(node.id), Impact.DOWN)):
+            summary += f", which takes down {down}"
         summary += context.describe_quorum_risk(node.id)
         lasting_volumes = context.state.list_lasting_volumes(node.id)
         volumes = format_distinct_names(volume.name for volume in lasting_volumes if volume.is_provisioned)
@@ -152,28 +167,21 @@ def check_quorum_at_risk(context: AlertContext) -> Iterator[AlertCondition]:
         )
 
 
-def check_quorum_lost(context: AlertContext) -> Iterator[AlertCondition]:
-    """Yield the lost-quorum condition on a voter that has no leader.
-
-    Only the reachable voter with the lowest id reports it, so that receivers are not notified by every voter.
-    """
-    reachable = set(filter(context.is_alive, context.voters))
-    if context.local_node != min(reachable, default=None):
-        return
-
-    unwritable = {voter for voter in reachable if context.problems(voter).disk_failed}
-    summary = (
-        f"{context.node_name(context.local_node)} has no leader: tasks keep running, but nothing is changed or replaced"
-    )
-    if unreachable := format_distinct_names(map(context.node_name, context.voters - reachable)):
-        summary += f"; it cannot reach {unreachable}, and may be partitioned itself"
-    if unwritable:
-        summary += f"; the disk is not writable on {format_distinct_names(map(context.node_name, unwritable))}"
-
+def check_quorum_lost(context: AlertContext) -> AlertCondition:
+    """Return the lost-quorum condition of a node that has no leader."""
+    absences = context.absences
+    sentences = (absences.describe_lost_quorum(), describe_impacts(absences.list_impacts()), WITHOUT_LEADER)
+    summary = " ".join(filter(None, sentences))
     # If enough voters are healthy, an election may still succeed, so the alert waits longer.
-    can_form_quorum = len(reachable - unwritable) >= majority(len(context.voters))
-    hold_s = LONG_HOLD_S if can_form_quorum else NO_QUORUM_HOLD_S
-    yield AlertCondition(AlertKey(AlertRule.QUORUM_LOST, CLUSTER), summary, "swarmlet status", hold_s, is_critical=True)
+    hold_s = NO_QUORUM_HOLD_S if absences.lacks_quorum else LONG_HOLD_S
+    return AlertCondition(
+        AlertKey(AlertRule.QUORUM_LOST, CLUSTER), summary, "swarmlet status", hold_s, is_critical=True
+    )
+
+
+def is_quorum_reporter(context: AlertContext) -> bool:
+    """Return whether this node is the reachable voter with the lowest id, which alone sends `quorum-lost`."""
+    return context.local_node == min(filter(context.is_alive, context.voters), default=None)
 
 
 def check_disk_filling(context: AlertContext) -> Iterator[AlertCondition]:

@@ -1,16 +1,17 @@
 """Decides which alert notifications are due.
 
 - A receiver is notified of an incident once, while its condition holds and it is neither inhibited nor silenced.
+- A fault that a deploy result tells of is not sent a second time as an alert.
 - A receiver that wants resolutions gets them only for incidents it was notified of, even under a silence.
 - A failed attempt is retried after `RETRY`, up to `ATTEMPTS_MAX` attempts. An attempt with no recorded outcome is
   retried after `UNKNOWN_OUTCOME_RETRY_S`, so that the former leader that made it has time to record the outcome.
 """
 
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from swarmlet._util.backoff import Backoff
-from swarmlet.features.alerts.core.incidents import AlertKey, ConditionTimers
+from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey, ConditionTimers
 from swarmlet.model.activity import ACTIVITY, Activity, ActivityKind
 from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertDelivery, AlertReceiver, AlertSeverity, Incident
 from swarmlet.model.state import ClusterState
@@ -41,14 +42,15 @@ class NotificationSchedule:
         self,
         state: ClusterState,
         incidents: Collection[Incident],
-        active_keys: Container[AlertKey],
+        conditions: Iterable[AlertCondition],
         now: float,
         unix_now: float,
     ) -> list[DeliveryAttempt]:
         """Return the attempts that are due, fewest retries first.
 
-        `active_keys` identifies the conditions that are true now. `now` is monotonic time, and `unix_now` is Unix time.
+        `conditions` are those that hold now. `now` is monotonic time, and `unix_now` is Unix time.
         """
+        active_keys = {condition.key for condition in conditions if not condition.is_deploy_result}
         required_delays_s: dict[DeliveryAttempt, float] = {}
         for incident in incidents:
             if incident.is_inhibited:

@@ -16,6 +16,7 @@ from swarmlet.workloads.controllers.stacks.deployments import (
     describe_regression,
     describe_trouble,
     find_troubled_deployment,
+    is_stranded_update,
 )
 
 REMINDER_S = 7 * 86_400.0
@@ -39,12 +40,8 @@ def evaluate_deployment_rules(context: AlertContext) -> Iterator[AlertCondition]
             # The deployment of a commit has failed before it was activated (its `position` is still 0), and nobody
             # watches such a deployment. The delay lets a transient failure be retried.
             key = AlertKey(AlertRule.DEPLOYMENT_FAILED, stack)
-            yield AlertCondition(key, summary, command, MEDIUM_HOLD_S, stack=stack)
-        elif (
-            deployment.origin is Origin.UPDATE
-            and deployment.is_activated
-            and deployment.status is DeploymentStatus.FAILED
-        ):
+            yield AlertCondition(key, summary, command, MEDIUM_HOLD_S, stack=stack, is_deploy_result=True)
+        elif is_stranded_update(deployment):
             # Nobody watches an automatic update, and its rollback has not brought the stack back.
             key = AlertKey(AlertRule.DEPLOYMENT_FAILED, stack)
             remedy = f"swarmlet restore {stack} --before {deployment.number}" if deployment.snapshots else command

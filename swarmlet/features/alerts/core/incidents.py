@@ -90,6 +90,8 @@ class AlertCondition(Struct, frozen=True):
     """The cause, if the rule knows it. Otherwise a service is diagnosed."""
     progress: Hashable = None
     """The state of the work that the subject is waiting for. The hold time starts again whenever it changes."""
+    is_deploy_result: bool = False
+    """Whether the result of a deployment tells the receivers of this fault. Its incident is listed, but not sent."""
 
     @property
     def incident_key(self) -> IncidentKey:
@@ -380,11 +382,11 @@ def _build_incidents(
     candidates = []
     for key, condition in due.items():
         if key not in open_incidents or open_incidents[key].is_inhibited:
-            candidates.append(_new_incident(condition, resolved, unix_now, is_inhibited=False))
+            candidates.append(create_incident(condition, resolved, unix_now, is_inhibited=False))
     # An inhibited condition is stored without a hold time, so that the next leader knows when it began.
     for key, condition in inhibited.items():
         if key not in open_incidents:
-            candidates.append(_new_incident(condition, resolved, unix_now, is_inhibited=True))
+            candidates.append(create_incident(condition, resolved, unix_now, is_inhibited=True))
 
     incidents = []
     open_counts = Counter(map(_limit_class, open_incidents.values()))
@@ -401,7 +403,7 @@ def _limit_class(incident: Incident) -> AlertSeverity | None:
     return None if incident.is_inhibited else incident.severity
 
 
-def _new_incident(
+def create_incident(
     condition: AlertCondition, resolved: Iterable[Incident], unix_now: float, *, is_inhibited: bool
 ) -> Incident:
     """Create an incident. Its id is deterministic, so only one of two competing leaders can store it."""

@@ -19,16 +19,23 @@ from swarmlet.features.alerts.core.expected_waits import ExpectedWaits
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS
 from swarmlet.model.alerts import AlertRule
-from swarmlet.model.ids import service_id
+from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.model.ids import RevisionHash, service_id
 from swarmlet.model.objects import DesiredTaskState, NodeStatus, Service, Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.quantities import format_size
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import NO_REVISION, RevisionOutcome, RolloutState
-from swarmlet.model.service.job import RunState
+from swarmlet.model.service.job import RunTrigger
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import CrashLoopAction, ServiceMode
 from swarmlet.workloads.controllers.absences import list_volumes
+from swarmlet.workloads.controllers.jobs.troubles import (
+    describe_failure,
+    describe_missed_run,
+    find_failed_run,
+    find_missed_time,
+)
 from swarmlet.workloads.controllers.services import outage
 from swarmlet.workloads.controllers.stacks.deployments import is_rollback_accepted
 from swarmlet.workloads.controllers.view.task import slot_key
@@ -46,6 +53,7 @@ def evaluate_service_rules(context: AlertContext) -> Iterator[AlertCondition]:
         rules = ServiceAlertRules(context, stored.value)
         if stored.value.spec.job is not None:
             yield from rules.check_job_failed()
+            yield from rules.check_job_missed()
         else:
             yield from (
                 *rules.check_rollout_failed(),
@@ -75,18 +83,16 @@ class ServiceAlertRules:
 
     def check_job_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the job's last finished run failed, with one incident per revision."""
-        job = self._context.state.jobs.get(self._service.id)
-        runs = {stored.value.number: stored.value for stored in self._context.state.job_runs_of(self._service.id)}
-        last_number = job.value.last_number if job else 0
-        for number in range(last_number, 0, -1):
-            run = runs.get(number)
-            # A missing run was pruned from the history, and may have succeeded.
-            if run is None or run.state is RunState.SUCCEEDED:
-                return
-            if run.state is RunState.FAILED:
-                summary = f"run {run.number} has failed: {run.reason}"
-                yield self._build_condition(AlertRule.JOB_FAILED, summary, dedup_key=run.revision)
-                return
+        run = find_failed_run(self._context.state, self._service)
+        if run is not None:
+            condition = self._build_condition(AlertRule.JOB_FAILED, describe_failure(run), dedup_key=run.revision)
+            yield self._defer_to_deployment(condition, run.revision) if run.cause is RunTrigger.DEPLOY else condition
+
+    def check_job_missed(self) -> Iterator[AlertCondition]:
+        """Yield a condition if the job's last scheduled run was missed, until the job runs again."""
+        if missed_at := find_missed_time(self._context.state, self._service):
+            condition = self._build_condition(AlertRule.JOB_FAILED, describe_missed_run(missed_at), dedup_key="missed")
+            yield replace(condition, command=f"swarmlet job run {self._service.id}")
 
     def check_rollout_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the rollout failed, until the service is deployed again or resumed."""
@@ -99,11 +105,13 @@ class ServiceAlertRules:
         previous = history.get(rollout.number - 1)
         if rollout.is_paused_by_failure:
             number = rollout.number
+            revision = rollout.revision
             outcome = f"is paused: {rollout.reason}"
         elif rollout.rollback and previous is not None and previous.value.outcome is RevisionOutcome.FAILED:
             if is_rollback_accepted(self._context.state, self._service.stack, rollout):
                 return
             number = previous.value.number
+            revision = previous.value.revision
             # The rollout's own reason is overwritten if the rollback pauses.
             destination = f"to revision {rollout.rollback_to}" if rollout.rollback_to else "with its stack"
             outcome = f"goes back {destination}: {previous.value.reason}"
@@ -111,7 +119,8 @@ class ServiceAlertRules:
             return
 
         summary = f"revision {number} has failed and {outcome}"
-        yield self._build_condition(AlertRule.ROLLOUT_FAILED, summary, dedup_key=str(number))
+        condition = self._build_condition(AlertRule.ROLLOUT_FAILED, summary, dedup_key=str(number))
+        yield self._defer_to_deployment(condition, revision)
 
     def check_crash_loop(self) -> Iterator[AlertCondition]:
         """Yield a condition if any of the service's tasks is in a crash loop."""
@@ -207,6 +216,19 @@ class ServiceAlertRules:
                 causes = [AlertKey(AlertRule.CRASH_LOOP, task.service)]
                 yield self._build_condition(AlertRule.MEMORY_NEAR_LIMIT, summary, SHORT_HOLD_S, causes)
                 return
+
+    def _defer_to_deployment(self, condition: AlertCondition, revision: RevisionHash) -> AlertCondition:
+        """Return the condition for a failed revision, marked as told if the deployment of that revision fails too."""
+        history = self._context.state.deployments.get(self._service.stack, {})
+        for _, stored in sorted(history.items(), reverse=True):
+            deployment = stored.value
+            if deployment.changed.get(self._service.spec.name) != revision:
+                continue
+            if deployment.status is DeploymentStatus.HEALTHY:
+                return replace(condition, hold_s=MEDIUM_HOLD_S)  # the leader may be about to change that outcome
+            will_tell = deployment.status.is_failure or not deployment.status.is_outcome
+            return replace(condition, is_deploy_result=will_tell)
+        return condition  # as after a restart or a rotated secret
 
     def _ready_count(self) -> int:
         """Return the number of replicas that have a ready task. Two tasks of the same replica count once."""

@@ -6,6 +6,7 @@ from swarmlet.model.deployments import (
     DEPLOYMENTS,
     Deployment,
     DeploymentStatus,
+    Origin,
 )
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName
@@ -138,6 +139,12 @@ def find_troubled_deployment(state: ClusterState, stack: StackName) -> Deploymen
             return deployment if is_in_use else None
         # Any other deployment, such as one that is still building or was cancelled, decides nothing.
     return None
+
+
+def is_stranded_update(deployment: Deployment) -> bool:
+    """Return whether a deployment is an automatic update that has failed in production, and was not undone."""
+    has_failed = deployment.is_activated and deployment.status is DeploymentStatus.FAILED
+    return has_failed and deployment.origin is Origin.UPDATE
 
 
 def _list_requests_newest_first(state: ClusterState, stack: StackName) -> list[Deployment]:

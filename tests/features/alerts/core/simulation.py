@@ -175,8 +175,9 @@ class Simulation(FakeCluster):
         for incident in changes.deleted:
             del self.incidents[incident.id]
 
-        active_keys = {condition.key for condition in self._conditions}
-        attempts = self._schedule.due_attempts(self._state, self.incidents.values(), active_keys, self.now, self.now)
+        attempts = self._schedule.due_attempts(
+            self._state, self.incidents.values(), self._conditions, self.now, self.now
+        )
         for id_, receiver, delivery in attempts:
             deliveries = {receiver: delivery.model_copy(update={"is_sent": True})}
             self.incidents[id_] = self.incidents[id_].model_copy(update={"deliveries": deliveries})

@@ -37,9 +37,8 @@ class Leader:
             known |= {other_incident.id: other_incident for other_incident in (*changes.opened, *changes.changed)}
             for incident in changes.deleted:
                 del known[incident.id]
-            holding = {condition.key for condition in conditions}
             for id_, to, delivery in self.schedule.due_attempts(
-                self.state, known.values(), holding, self.now, self.now
+                self.state, known.values(), conditions, self.now, self.now
             ):
                 known[id_] = known[id_].model_copy(
                     update={"deliveries": {to: delivery.model_copy(update=self.outcome)}}

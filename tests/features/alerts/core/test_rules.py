@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_quorum_lost, evaluate_cluster_rules
+from swarmlet.features.alerts.core.cluster_rules import AlertContext, evaluate_cluster_rules, is_quorum_reporter
 from swarmlet.features.alerts.core.incidents import IncidentTracker
 from swarmlet.features.alerts.core.service_rules import evaluate_service_rules
 from swarmlet.features.diagnosis.core.facts import DiagnosisScope
@@ -218,7 +218,7 @@ def test_quorum_of_five_voters_is_at_risk_only_after_two_failures(world: World) 
 def test_only_one_voter_of_a_partition_reports_lost_quorum(world: World) -> None:
     world.set_liveness("n1", Liveness.DEAD)
 
-    assert [len([*check_quorum_lost(world.facts(own))]) for own in ("n2", "n3")] == [1, 0]
+    assert [is_quorum_reporter(world.facts(own)) for own in ("n2", "n3")] == [True, False]
 
 
 @pytest.mark.parametrize("action", [FailureAction.ROLLBACK, FailureAction.PAUSE])
