@@ -79,7 +79,9 @@ class NodeGauges:
                 continue
             full_in_s = forecast.forecast_full_in_s(usage.free, usage.used + usage.free, time.monotonic())
             if full_in_s is not None:
-                readings.append(DiskReading(path=str(path), free_bytes=usage.free, full_in_s=full_in_s))
+                readings.append(
+                    DiskReading(path=str(path), free_bytes=usage.free, full_in_s=full_in_s, capacity_bytes=usage.total)
+                )
         self.problems = problems
         return min(readings, key=lambda reading: reading.full_in_s, default=None)
 

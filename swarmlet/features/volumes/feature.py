@@ -28,6 +28,7 @@ VOLUMES = Feature(
         "views",
         # Pure queries and transactions.
         "core.confinement",
+        "core.disks",
         "core.forecast",
         "core.health",
         "core.operations",

@@ -11,6 +11,7 @@ from swarmlet.features.diagnosis.core.facts import DiagnosisScope
 from swarmlet.features.diagnosis.core.findings import find_root_causes
 from swarmlet.features.diagnosis.gathering.local_facts import collect_local_facts
 from swarmlet.features.nodes.views import find_nodes
+from swarmlet.features.stacks.commands.volumes import _format_replicas
 from swarmlet.features.volumes.commands.transfers import _has_snapshot
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.operations import build_failure, build_success
@@ -390,3 +391,19 @@ def test_a_stalled_restore_names_its_repository_and_the_server_s_words() -> None
     assert progress.startswith("waiting on n2, since repository default cannot be used (Access Denied")
     assert "\x1b" not in progress
     assert "That holds up the restore of web." in volume_problems(snapshot, ADMIN)[0]
+
+
+@pytest.mark.parametrize(
+    ("synced", "confirms_writes", "shown"),
+    [(("n3",), True, "n3 (in sync)"), ((), True, "n3 (not in sync, 4 s)"), ((), False, "n3 (4 s)")],
+)
+def test_the_listing_says_whether_a_replica_is_in_sync(synced: tuple[str], confirms_writes: bool, shown: str) -> None:
+    options = VolumeOptions(replicas=2, confirms_writes=confirms_writes)
+    cluster = deployed(stateful(volume_options={"web_data": options}))
+    assert cluster.commit(cluster.state.volumes["web_data"].build_update(replica_nodes=("n3",), synced_replicas=synced))
+    report(cluster, "n3", role="replica", synced_at=cluster.now - 4)
+    assert _format_replicas(view_of(cluster)) == shown
+
+    cluster.set_liveness("n3", Liveness.DEAD)
+
+    assert _format_replicas(view_of(cluster)) == "n3 (down)"

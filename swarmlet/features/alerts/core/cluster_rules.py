@@ -14,6 +14,7 @@ from swarmlet.features.backup_records.problems import find_problems
 from swarmlet.features.ingress.certificates.core.planning import DAY_S
 from swarmlet.features.ingress.certificates.core.problems import EXPIRY_WARNING_S, find_missing_certificates, is_in_use
 from swarmlet.features.ingress.dns_failover.core.problems import list_dns_problems
+from swarmlet.features.volumes.core.disks import ShortDisk, describe_contents, find_short_disks
 from swarmlet.model.alerts import AlertRule
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.certificates import CertificateSource
@@ -96,6 +97,15 @@ class AlertContext(Struct, frozen=True, dict=True):
     def failed_disk_key(self, node: NodeId) -> AlertKey:
         """Return the key of the alert that a node's disk is not writable, as opposed to nearly full."""
         return AlertKey(AlertRule.DISK_FILLING, self.node_name(node), "unwritable")
+
+    def volume_disk_key(self, disk: ShortDisk) -> AlertKey:
+        """Return the key of the alert that a node's disk for volumes is full."""
+        return AlertKey(AlertRule.VOLUME_DISK_FULL, self.node_name(disk.node), "btrfs" if disk.is_pool else "disk")
+
+    def is_filling(self, disk: ShortDisk) -> bool:
+        """Return whether a disk for volumes is also the one that its node reports as filling up."""
+        reading = self.problems(disk.node).readings.disk
+        return reading is not None and reading.capacity_bytes == disk.space.capacity_bytes
 
     def failing_voters(self) -> list[NodeId]:
         """Return the voters that are unresponsive or have a failed disk."""
@@ -196,13 +206,21 @@ def check_disk_filling(context: AlertContext) -> Iterator[AlertCondition]:
             yield AlertCondition(failed_disk_key, summary, command, is_critical=True)
         if disk := problems.readings.disk:
             when = f"will be full in about {format_duration(disk.full_in_s)}" if disk.full_in_s else "is nearly full"
+            summary = f"the disk of {name} {when}: {format_size(disk.free_bytes)} are free at {disk.path}"
+            # If the volumes are on it too, only the first of the two alerts is sent, so each must tell everything.
+            duplicates = []
+            for volume_disk in find_short_disks(ReconcileInput(context.state, context.observed, context.now)):
+                if volume_disk.node == node and context.is_filling(volume_disk):
+                    summary += f". {describe_contents(volume_disk, lambda _stack: True)}"
+                    duplicates.append(context.volume_disk_key(volume_disk))
             yield AlertCondition(
                 context.node_alert_key(AlertRule.DISK_FILLING, node),
-                f"the disk of {name} {when}: {format_size(disk.free_bytes)} are free at {disk.path}",
+                summary,
                 command,
                 # A disk that is nearly full already has a `full_in_s` of 0, so it is critical too.
                 is_critical=disk.full_in_s < DISK_CRITICAL_S,
                 explained_by=(failed_disk_key,),
+                duplicate_of=tuple(duplicates),
             )
 
 

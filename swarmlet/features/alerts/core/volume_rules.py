@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from swarmlet.features.alerts.core.cluster_rules import LONG_HOLD_S, SHORT_HOLD_S, AlertContext
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
+from swarmlet.features.volumes.core.disks import ShortDisk, describe_disk, find_short_disks
 from swarmlet.features.volumes.core.health import FaultKind, VolumeFault, find_faults
 from swarmlet.model.alerts import AlertRule
 from swarmlet.model.gated_volumes import has_only_routes
@@ -23,6 +24,8 @@ def evaluate_volume_rules(context: AlertContext) -> Iterator[AlertCondition]:
         return
     inputs = ReconcileInput(context.state, context.observed, context.now, voters=context.voters)
     usage = VolumeUsage(context.state)
+    for disk in find_short_disks(inputs):
+        yield _build_disk_condition(context, disk)
     for stored in context.state.volumes.values():
         volume = stored.value
         # Clones and test restores are not production, so they cause no alerts.
@@ -32,6 +35,19 @@ def evaluate_volume_rules(context: AlertContext) -> Iterator[AlertCondition]:
             # A volume that no service uses may be on a node that was switched off on purpose, which needs no alert.
             if fault.kind is not FaultKind.NODE_LOST or usage.services_of(volume):
                 yield from _build_conditions(context, volume, fault)
+
+
+def _build_disk_condition(context: AlertContext, disk: ShortDisk) -> AlertCondition:
+    """Build the one condition for a full disk. It names several stacks, so it belongs to none."""
+    is_watched = context.is_filling(disk)
+    return AlertCondition(
+        context.volume_disk_key(disk),
+        describe_disk(context.state, disk, lambda _stack: True),
+        "swarmlet status",
+        SHORT_HOLD_S,
+        is_critical=disk.is_full,
+        duplicate_of=(context.node_alert_key(AlertRule.DISK_FILLING, disk.node),) if is_watched else (),
+    )
 
 
 def _build_conditions(context: AlertContext, volume: Volume, fault: VolumeFault) -> Iterator[AlertCondition]:
@@ -48,9 +64,8 @@ def _build_conditions(context: AlertContext, volume: Volume, fault: VolumeFault)
         case FaultKind.NODE_LOST | FaultKind.DATA_MISSING:
             node_lost = context.node_alert_key(AlertRule.NODE_LOST, volume.node)
             yield build(AlertRule.VOLUME_UNAVAILABLE, LONG_HOLD_S, node_lost, is_critical=True, dedup_key=fault.kind)
-        case FaultKind.DISK_FULL | FaultKind.DISK_NEARLY_FULL:
-            is_full = fault.kind is FaultKind.DISK_FULL
-            yield build(AlertRule.VOLUME_DISK_FULL, SHORT_HOLD_S, is_critical=is_full, dedup_key=fault.node)
+        case FaultKind.DISK_FULL | FaultKind.DISK_NEARLY_FULL if not fault.node:  # the volume's own size
+            yield build(AlertRule.VOLUME_DISK_FULL, SHORT_HOLD_S, is_critical=fault.kind is FaultKind.DISK_FULL)
         case FaultKind.UNDER_REPLICATED:
             yield build(AlertRule.VOLUME_UNDER_REPLICATED, REPLICATION_HOLD_S)
         case FaultKind.CANNOT_FAIL_OVER:

@@ -19,6 +19,7 @@ from swarmlet.features.volumes.endpoints import (
     LIST_VOLUMES,
 )
 from swarmlet.features.volumes.schema import (
+    VolumeCopyView,
     VolumeView,
 )
 from swarmlet.model.quantities import format_size
@@ -67,8 +68,17 @@ def _format_replicas(volume: VolumeView) -> str:
     replicas = []
     for copy in volume.copies:
         if copy.lag_s is not None:
-            replicas.append(f"{copy.node} ({copy.lag_s:.0f} s)")
+            replicas.append(f"{copy.node} ({_describe_replica(copy)})")
     return ", ".join(replicas)
+
+
+def _describe_replica(copy: VolumeCopyView) -> str:
+    if not copy.is_available:
+        return "down"
+    if copy.is_in_sync:
+        return "in sync"
+    lag = f"{copy.lag_s:.0f} s"
+    return lag if copy.is_in_sync is None else f"not in sync, {lag}"
 
 
 def _format_problems(volume: VolumeView) -> str:

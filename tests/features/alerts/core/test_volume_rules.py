@@ -1,15 +1,18 @@
 """The alert conditions that volume faults cause."""
 
 import pytest
+from msgspec.structs import replace
 
-from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_node_lost
-from swarmlet.features.alerts.core.incidents import AlertCondition
+from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_disk_filling, check_node_lost
+from swarmlet.features.alerts.core.incidents import AlertCondition, IncidentTracker
 from swarmlet.features.alerts.core.volume_rules import LOSS_ALERT_S, evaluate_volume_rules
 from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import DiskReading, NodeAlertReadings, NodeProblems
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
+from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import DataLoss, VolumeOptions
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_template
-from tests.workloads.controllers.volume_builders import VOLUME, deployed, lose, report, stateful
+from tests.workloads.controllers.volume_builders import VOLUME, deployed, lose, report, stateful, volume
 
 GIB = 1 << 30
 
@@ -112,3 +115,42 @@ def test_a_failover_with_loss_is_an_alert_for_an_hour() -> None:
     cluster.now += LOSS_ALERT_S
 
     assert rules(cluster) == []
+
+
+def a_full_disk_of_two_stacks() -> FakeCluster:
+    cluster = deployed(stateful())
+    hog = volume(cluster).model_copy(update={"name": "hog_data", "id": "id-hog", "stack": "hog"})
+    assert cluster.commit(build_write(hog, None))
+    report(cluster, used_bytes=1, free_bytes=0, capacity_bytes=10 * GIB)
+    report(cluster, name="hog_data", used_bytes=10 * GIB, free_bytes=0, capacity_bytes=10 * GIB)
+    return cluster
+
+
+def test_a_full_disk_is_one_alert_with_its_stacks_and_what_fills_it() -> None:
+    (condition,) = conditions(a_full_disk_of_two_stacks())
+
+    assert (condition.key.rule, condition.key.subject, condition.is_critical) == ("volume-disk-full", "n2", True)
+    assert condition.summary.endswith("That affects hog, web. It holds 10 GiB in hog_data.")
+
+
+def test_exhausted_inodes_are_a_critical_alert() -> None:
+    cluster = deployed(stateful())
+
+    report(cluster, free_bytes=9 * GIB, capacity_bytes=10 * GIB, free_inodes=0, capacity_inodes=20_000)
+
+    assert rules(cluster) == ["volume-disk-full!"]
+
+
+@pytest.mark.parametrize(("capacity_bytes", "alert_count"), [(10 * GIB, 1), (20 * GIB, 2)], ids=["same", "other"])
+def test_a_disk_that_the_agent_shares_with_the_volumes_is_one_alert(capacity_bytes: int, alert_count: int) -> None:
+    cluster = a_full_disk_of_two_stacks()
+    readings = NodeAlertReadings(disk=DiskReading(path="/", free_bytes=0, full_in_s=0, capacity_bytes=capacity_bytes))
+    cluster.nodes[NodeId("n2")] = replace(cluster.nodes[NodeId("n2")], node_problems=NodeProblems(readings=readings))
+    current = [*check_disk_filling(context_of(cluster)), *conditions(cluster)]
+    tracker, incidents = IncidentTracker(), []
+
+    for second in range(10):
+        incidents += tracker.evaluate(current, incidents, second, cluster.now + second).opened
+
+    sent = [incident for incident in incidents if not incident.is_inhibited]
+    assert len(sent) == alert_count and any("10 GiB in hog_data" in incident.summary for incident in sent)
