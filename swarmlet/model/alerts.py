@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from pydantic import Field, model_validator
 
+from swarmlet.errors import InvalidValue, Remedy
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.texts import EncryptedText, PublicName
@@ -117,9 +118,11 @@ class ReceiverAddress(FrozenModel):
             raise ValueError("the URL is malformed: expected https://HOST[:PORT] or http://HOST[:PORT]")
 
         if url.username is not None:
-            raise ValueError("the URL contains credentials: pass --user and --password-file instead")
+            remedy = Remedy("give them as the user and the password instead", "address.user")
+            raise InvalidValue("the URL contains credentials").with_remedy(remedy)
         if url.scheme == "http" and not self.plaintext:
-            raise ValueError("http:// is not encrypted: use https://, or pass --plaintext")
+            remedy = Remedy("use https://, or allow unencrypted messages", "address.plaintext", True)
+            raise InvalidValue("http:// is not encrypted").with_remedy(remedy)
         return self
 
     def _check_apprise(self) -> Self:
@@ -127,7 +130,8 @@ class ReceiverAddress(FrozenModel):
         if self.url.partition("://")[0] not in ("https", *self.apprise_schemes):
             secure = ", ".join(APPRISE_SCHEMES)
             plaintext = ", ".join(APPRISE_PLAINTEXT_SCHEMES)
-            raise ValueError(f"the URL's scheme must be https, {secure}; or with --plaintext {plaintext}")
+            remedy = Remedy(f"for {plaintext}, allow unencrypted messages", "address.plaintext", True)
+            raise InvalidValue(f"the URL's scheme must be https, {secure}").with_remedy(remedy)
         # Without a topic in the path, apprise would treat the host as the topic and publish the alerts on ntfy.sh.
         if self.url.startswith(("ntfy://", "ntfys://")) and not NTFY_URL_WITH_TOPIC.match(self.url):
             raise ValueError("the URL needs a server and a topic: expected ntfys://HOST/TOPIC or https://ntfy.sh/TOPIC")

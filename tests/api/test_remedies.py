@@ -34,6 +34,7 @@ FORM_SOURCES = (
     "features/clones/requests.py",
     "features/deployments/routes",
     "features/deployments/undo",
+    "features/alerts",
     "features/git",
     "features/policies",
     "features/secrets",
@@ -41,6 +42,7 @@ FORM_SOURCES = (
     "features/volumes/core/requests.py",
     "features/volumes/routes",
     "model/losses.py",
+    "model/alerts.py",
 )
 """The code whose errors the dashboard's forms can show. Its commands are left out."""
 COMMAND = re.compile(r"'?(swarmlet|git|openssl) [^']*|'\{\} [^']*")

@@ -50,7 +50,7 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
     # A parameter or a provider's defaults can turn TLS off, whatever the scheme.
     is_plaintext_allowed = "mailto" in schemes  # the caller allows unencrypted mail, not only "mailtos"
     if getattr(service, "secure_mode", None) == "insecure" and not is_plaintext_allowed:
-        return "the URL turns TLS off, which needs --plaintext"
+        return "the URL turns TLS off, but the receiver does not allow unencrypted messages"
     title, body = escape_for_service(title, body, settings["schema"], settings.get("format", ""))
     body = body[: MESSAGE_CHARS_MAX - len(title)]
     with tempfile.NamedTemporaryFile("w", suffix=".pem") as ca_file:

@@ -44,7 +44,7 @@ class ReceiverRequest(RequestModel):
     @model_validator(mode="after")
     def _check(self) -> Self:
         if self.address.kind is ReceiverKind.HEARTBEAT and self.only_critical:
-            raise ValueError("a heartbeat gets no notifications: leave out --only-critical")
+            raise ValueError("a heartbeat gets no notifications, so it cannot select critical alerts")
         return self
 
 

@@ -145,7 +145,7 @@ async def test_a_hung_service_meets_the_deadline(chat: ChatProxy, monkeypatch: p
         (DISCORD + "?%54emplate=/etc/passwd", "files are not read"),
         ("mailtos://a:b@example.org?pgppub=/etc/passwd", "files are not read"),
         ("mailtos://a:b@example.org?PGPprv=/etc/passwd", "files are not read"),
-        ("mailtos://a:b@example.org?mode=insecure", "needs --plaintext"),
+        ("mailtos://a:b@example.org?mode=insecure", "does not allow unencrypted messages"),
         ("https://example.org/apprise.yml", "not that of a supported service"),
         ("https://notica.us/?secret", "not that of a supported service"),
         ("discord://secret", "malformed"),
