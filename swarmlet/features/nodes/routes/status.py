@@ -65,7 +65,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
             node_problems.append(f"node pool {decision.pool}: {decision.message}")
 
     report = report_problems(snapshot, principal, services)
-    service_problems = []
+    service_problems: list[str] = []
     for stack in filter(is_counted, sorted(snapshot.state.stacks)):
         service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)
     service_problems += list_deployment_problems(snapshot.state, is_counted)
