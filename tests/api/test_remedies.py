@@ -29,14 +29,20 @@ PACKAGE = Path(swarmlet.__file__).parent
 FORM_SOURCES = (
     "api/problems.py",
     "features/access/routes",
+    "features/backups/core",
+    "features/backups/routes.py",
     "features/clones/requests.py",
     "features/deployments/routes",
     "features/deployments/undo",
+    "features/alerts",
     "features/git",
     "features/policies",
     "features/secrets",
     "features/templates",
+    "features/volumes/core/requests.py",
+    "features/volumes/routes",
     "model/losses.py",
+    "model/alerts.py",
 )
 """The code whose errors the dashboard's forms can show. Its commands are left out."""
 COMMAND = re.compile(r"'?(swarmlet|git|openssl) [^']*|'\{\} [^']*")

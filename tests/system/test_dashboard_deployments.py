@@ -28,6 +28,7 @@ from tests.system.test_dashboard import (
 pytestmark = pytest.mark.full
 
 COUNTER = "image: swarmlet-demo:latest, command: [counter], stop_grace_period: 0s"
+COMPLETED = "service_completed_successfully"
 NEVER_READY = "healthcheck: {test: [CMD, 'false'], interval: 1s, start_period: 30m}"
 
 
@@ -181,6 +182,62 @@ def test_stack_is_redeployed_with_a_changed_variable_and_rolled_back(page: Page,
 
     expect(card(page, "Deployment 3")).to_contain_text("Rollback to deployment 1")
     expect(status(card(page, "Deployment 3"))).to_have_text("healthy")
+
+
+def test_deploy_anyway_stops_the_old_tasks_first_as_the_report_says(page: Page, lab: Cluster) -> None:
+    def with_scripts(migration: str, server: str) -> str:
+        common = "image: swarmlet-demo:latest, stop_grace_period: 0s, volumes: ['data:/data']"
+        migrate = f"{common}, command: [sh, -c, '{migration}'], restart: 'no'"
+        web = f"{common}, command: [sh, -c, '{server}'], depends_on: {{migrate: {{condition: {COMPLETED}}}}}"
+        return f"services: {{migrate: {{{migrate}}}, web: {{{web}}}}}\nvolumes: {{data: {{}}}}"
+
+    lab.deploy("orders", with_scripts("true", "until test -e /data/new; do sleep 0.1; done; touch /data/met; exit 1"))
+    visit(page, "stacks/orders")
+    expect(status(entry(page, 1))).to_have_text("healthy")
+    visit(page, "stacks/orders/compose")
+    type_source(page, with_scripts("touch /data/new; sleep 2", "exec counter"))
+    button(page, "Show plan").click()
+    button(page, "Rehearse").click()
+    expect(card(page, "Plan")).to_contain_text("Rollback: unsafe.", timeout=300_000)
+    expect(button(page, "Deploy anyway")).to_be_enabled()
+    check_page(page)
+
+    button(page, "Deploy anyway").click()
+
+    deployed = card(page, "Deployment 3")
+    expect(status(deployed)).to_have_text("healthy")
+    expect(deployed).to_contain_text("unsafe-rollback:orders (approved by")
+    assert lab.agents[0].cli("exec", "orders.web", "ls", "/data").stdout.split() == ["new"]
+    visit(page, "stacks/orders")
+    expect(status(entry(page, 2))).to_have_text("has risks")
+    check_page(page)
+
+
+def test_staging_gets_the_sanitized_data_of_production(page: Page, lab: Cluster) -> None:
+    def run_in(stack: str, script: str) -> str:
+        return lab.agents[0].cli("exec", f"{stack}.web", "--", "sh", "-c", script).stdout.strip()
+
+    for stack in ("live", "staging"):
+        deploy_healthy(page, lab, stack)
+        run_in(stack, f"echo {stack} >/data/origin; echo ada >/data/customer")
+    visit(page, "stacks/staging/data")
+    button(page, "Refresh from a stack").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("From the stack").select_option("live")
+    expect(button(dialog, "Replace the data")).to_be_disabled()
+    dialog.get_by_label("Sanitizer").fill("web sh -c 'echo nobody >/data/customer'")
+    dialog.get_by_label("Type staging").fill("staging")
+    expect(dialog).to_contain_text("staging gets the data of live")
+    expect(dialog.locator(".loss")).not_to_have_count(0)
+    check_page(page)
+
+    button(dialog, "Replace the data").click()
+
+    expect(card(page, "Deployment 2")).to_contain_text("Sanitized data of live")
+    expect(status(card(page, "Deployment 2"))).to_have_text("healthy", timeout=300_000)
+    assert run_in("staging", "cat /data/origin /data/customer").split() == ["live", "nobody"]
+    assert run_in("live", "cat /data/customer") == "ada"
+    check_page(page)
 
 
 def test_one_server_offers_no_backup_without_a_destination(page: Page, lab: Cluster) -> None:

@@ -5,6 +5,7 @@ has a grace period, so an upgrade causes no alert. A drained node may be switche
 """
 
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 
 from msgspec import Struct
 
@@ -13,6 +14,7 @@ from swarmlet.features.backup_records.problems import find_problems
 from swarmlet.features.ingress.certificates.core.planning import DAY_S
 from swarmlet.features.ingress.certificates.core.problems import EXPIRY_WARNING_S, find_missing_certificates, is_in_use
 from swarmlet.features.ingress.dns_failover.core.problems import list_dns_problems
+from swarmlet.features.volumes.core.disks import ShortDisk, describe_contents, find_short_disks
 from swarmlet.model.alerts import AlertRule
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.certificates import CertificateSource
@@ -23,6 +25,9 @@ from swarmlet.model.quantities import format_duration, format_name_list, format_
 from swarmlet.model.state import ClusterState
 from swarmlet.model.voting import majority
 from swarmlet.network.certificate_hosts import select_certificates
+from swarmlet.workloads.controllers.absences import WITHOUT_LEADER, Absences, Impact, describe_impacts, select_services
+from swarmlet.workloads.controllers.convergence import Judge
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 CLUSTER = "cluster"
 # A hold time is how long a condition must last before its alert fires, like `for` in Prometheus. It is short for a
@@ -43,7 +48,7 @@ DISK_CRITICAL_S = 3600
 NAMES_SHOWN_MAX = 5
 
 
-class AlertContext(Struct, frozen=True):
+class AlertContext(Struct, frozen=True, dict=True):
     """A snapshot of the cluster that alert rules are evaluated against."""
 
     state: ClusterState
@@ -58,6 +63,15 @@ class AlertContext(Struct, frozen=True):
     """How long a node's agent may be stopped, for example for an upgrade, before the node counts as lost."""
     clock_jumped_at: float = 0.0
     """The Unix time of the cluster clock's last jump."""
+    has_leader: bool = True
+
+    @cached_property
+    def absences(self) -> Absences:
+        """The nodes that are absent, and what that does to each service."""
+        # Only the leader's own rules ask while there is a leader.
+        leader = self.local_node if self.has_leader else None
+        inputs = ReconcileInput(self.state, self.observed, self.now, voters=self.voters, leader=leader)
+        return Absences(Judge(inputs), self.local_node)
 
     def node_name(self, node: NodeId) -> str:
         """Return a node's name, or its id if the node is unknown."""
@@ -83,6 +97,15 @@ class AlertContext(Struct, frozen=True):
     def failed_disk_key(self, node: NodeId) -> AlertKey:
         """Return the key of the alert that a node's disk is not writable, as opposed to nearly full."""
         return AlertKey(AlertRule.DISK_FILLING, self.node_name(node), "unwritable")
+
+    def volume_disk_key(self, disk: ShortDisk) -> AlertKey:
+        """Return the key of the alert that a node's disk for volumes is full."""
+        return AlertKey(AlertRule.VOLUME_DISK_FULL, self.node_name(disk.node), "btrfs" if disk.is_pool else "disk")
+
+    def is_filling(self, disk: ShortDisk) -> bool:
+        """Return whether a disk for volumes is also the one that its node reports as filling up."""
+        reading = self.problems(disk.node).readings.disk
+        return reading is not None and reading.capacity_bytes == disk.space.capacity_bytes
 
     def failing_voters(self) -> list[NodeId]:
         """Return the voters that are unresponsive or have a failed disk."""
@@ -111,6 +134,8 @@ def check_node_lost(context: AlertContext) -> Iterator[AlertCondition]:
             summary = f"{node.name} is not responding"
         else:
             summary = f"the agent of {node.name} has exited and has not restarted"
+        if down := format_distinct_names(select_services(context.absences.list_impacts(node.id), Impact.DOWN)):
+            summary += f", which takes down {down}"
         summary += context.describe_quorum_risk(node.id)
         lasting_volumes = context.state.list_lasting_volumes(node.id)
         volumes = format_distinct_names(volume.name for volume in lasting_volumes if volume.is_provisioned)
@@ -152,28 +177,21 @@ def check_quorum_at_risk(context: AlertContext) -> Iterator[AlertCondition]:
         )
 
 
-def check_quorum_lost(context: AlertContext) -> Iterator[AlertCondition]:
-    """Yield the lost-quorum condition on a voter that has no leader.
-
-    Only the reachable voter with the lowest id reports it, so that receivers are not notified by every voter.
-    """
-    reachable = set(filter(context.is_alive, context.voters))
-    if context.local_node != min(reachable, default=None):
-        return
-
-    unwritable = {voter for voter in reachable if context.problems(voter).disk_failed}
-    summary = (
-        f"{context.node_name(context.local_node)} has no leader: tasks keep running, but nothing is changed or replaced"
-    )
-    if unreachable := format_distinct_names(map(context.node_name, context.voters - reachable)):
-        summary += f"; it cannot reach {unreachable}, and may be partitioned itself"
-    if unwritable:
-        summary += f"; the disk is not writable on {format_distinct_names(map(context.node_name, unwritable))}"
-
+def check_quorum_lost(context: AlertContext) -> AlertCondition:
+    """Return the lost-quorum condition of a node that has no leader."""
+    absences = context.absences
+    sentences = (absences.describe_lost_quorum(), describe_impacts(absences.list_impacts()), WITHOUT_LEADER)
+    summary = " ".join(filter(None, sentences))
     # If enough voters are healthy, an election may still succeed, so the alert waits longer.
-    can_form_quorum = len(reachable - unwritable) >= majority(len(context.voters))
-    hold_s = LONG_HOLD_S if can_form_quorum else NO_QUORUM_HOLD_S
-    yield AlertCondition(AlertKey(AlertRule.QUORUM_LOST, CLUSTER), summary, "swarmlet status", hold_s, is_critical=True)
+    hold_s = NO_QUORUM_HOLD_S if absences.lacks_quorum else LONG_HOLD_S
+    return AlertCondition(
+        AlertKey(AlertRule.QUORUM_LOST, CLUSTER), summary, "swarmlet status", hold_s, is_critical=True
+    )
+
+
+def is_quorum_reporter(context: AlertContext) -> bool:
+    """Return whether this node is the reachable voter with the lowest id, which alone sends `quorum-lost`."""
+    return context.local_node == min(filter(context.is_alive, context.voters), default=None)
 
 
 def check_disk_filling(context: AlertContext) -> Iterator[AlertCondition]:
@@ -188,13 +206,21 @@ def check_disk_filling(context: AlertContext) -> Iterator[AlertCondition]:
             yield AlertCondition(failed_disk_key, summary, command, is_critical=True)
         if disk := problems.readings.disk:
             when = f"will be full in about {format_duration(disk.full_in_s)}" if disk.full_in_s else "is nearly full"
+            summary = f"the disk of {name} {when}: {format_size(disk.free_bytes)} are free at {disk.path}"
+            # If the volumes are on it too, only the first of the two alerts is sent, so each must tell everything.
+            duplicates = []
+            for volume_disk in find_short_disks(ReconcileInput(context.state, context.observed, context.now)):
+                if volume_disk.node == node and context.is_filling(volume_disk):
+                    summary += f". {describe_contents(volume_disk, lambda _stack: True)}"
+                    duplicates.append(context.volume_disk_key(volume_disk))
             yield AlertCondition(
                 context.node_alert_key(AlertRule.DISK_FILLING, node),
-                f"the disk of {name} {when}: {format_size(disk.free_bytes)} are free at {disk.path}",
+                summary,
                 command,
                 # A disk that is nearly full already has a `full_in_s` of 0, so it is critical too.
                 is_critical=disk.full_in_s < DISK_CRITICAL_S,
                 explained_by=(failed_disk_key,),
+                duplicate_of=tuple(duplicates),
             )
 
 

@@ -8,6 +8,7 @@ import { Command } from "../components/Command";
 import { Input } from "../components/Input";
 import { Loaded, Notice } from "../components/layout";
 import { addForce, areSameLosses } from "../logic/losses";
+import { findBlame } from "../logic/remedies";
 import { can, readOnlyReason } from "../state/cluster";
 import type { Resource } from "../state/resource";
 import type { Action } from "./action";
@@ -16,6 +17,7 @@ import { PLAN_CHANGED } from "./Plan";
 import { useSubmit } from "./useSubmit";
 
 const TOAST_MS = 6000;
+const TYPING_PAUSE_MS = 300;
 const pending = signal<Action | null>(null);
 export const toast = signal("");
 /** How many changes this tab has made. Data that is not watched is out of date after one. */
@@ -65,6 +67,8 @@ function ActionDialog({ action }: { action: Action }) {
   const listsLosses = action.listsLosses || call.method === "DELETE";
   const [losses, setLosses] = useState<Resource<Loss[]>>({});
   const [isForced, setForced] = useState(false);
+  const objection = action.validate?.(...values) || "";
+  const canPreview = !!loaded.data && !objection && (action.isComplete?.(...values) ?? true);
   /** Show other losses. Consent to the earlier ones does not cover them. */
   const showLosses = (data: Loss[] | undefined) => (setLosses({ data }), setForced(false));
 
@@ -78,20 +82,26 @@ function ActionDialog({ action }: { action: Action }) {
     let isCurrent = true;
     setPreview({});
     showLosses(listsLosses ? undefined : []);
-    if (!loaded.data || action.validate?.(...values)) return;
-    if (listsLosses)
-      fetchLosses(call).then(
-        (data) => isCurrent && showLosses(data),
-        (error: Error) => isCurrent && setLosses({ error: error.message }),
+    if (!canPreview) return;
+    function fetchEffects() {
+      if (listsLosses)
+        fetchLosses(call).then(
+          (data) => isCurrent && showLosses(data),
+          (error: Error) => isCurrent && setLosses({ error: error.message }),
+        );
+      action.preview?.fetch(call).then(
+        (data) => isCurrent && setPreview({ data }),
+        (error: Error) => isCurrent && setPreview({ error: error.message }),
       );
-    action.preview?.fetch(call).then(
-      (data) => isCurrent && setPreview({ data }),
-      (error: Error) => isCurrent && setPreview({ error: error.message }),
-    );
-    return () => void (isCurrent = false);
-  }, [JSON.stringify(call), !loaded.data]);
+    }
+    const timer = setTimeout(fetchEffects, values === loaded.data ? 0 : TYPING_PAUSE_MS);
+    return () => {
+      isCurrent = false;
+      clearTimeout(timer);
+    };
+  }, [JSON.stringify(call), canPreview]);
 
-  const { submit, isBusy, error } = useSubmit(async () => {
+  const { submit, isBusy, error, problem } = useSubmit(async () => {
     await action.verify?.(...values);
     if (action.preview) {
       const current = await action.preview.fetch(call);
@@ -121,11 +131,15 @@ function ActionDialog({ action }: { action: Action }) {
     close();
   });
   useLayoutEffect(() => dialog.current?.showModal(), []);
+  const fields = action.fields ?? [];
+  const applies = (index: number) => fields[index]!.isShown?.(...values) ?? true;
+  const blame = findBlame(fields, applies, problem);
+  const isVisible = (index: number) =>
+    applies(index) && (!fields[index]!.isRemedy || blame?.index === index || !!values[index]);
   const forget = () => pending.value === action && (pending.value = null);
-  const objection = action.validate?.(...values) || "";
   const areLossesAccepted = !!losses.data && (isForced || !losses.data.some((loss) => loss.is_only_copy));
   const hasEffects = !action.preview || (!!preview.data && !action.preview.isFutile?.(preview.data));
-  const isReady = !objection && !!loaded.data && areLossesAccepted && hasEffects;
+  const isReady = canPreview && areLossesAccepted && hasEffects;
 
   const form = (
     <>
@@ -133,13 +147,14 @@ function ActionDialog({ action }: { action: Action }) {
       {action.details}
       <Loaded from={loaded}>
         {() =>
-          action.fields?.map(
+          fields.map(
             (field, index) =>
-              (field.isShown?.(...values) ?? true) && (
+              isVisible(index) && (
                 <Input
                   key={index}
                   field={field}
                   obstacle={field.findObstacle?.(...values)}
+                  fault={blame?.index === index ? blame.remark : undefined}
                   value={values[index]!}
                   onInput={(next) => setValues(values.map((value, at) => (at === index ? next : value)))}
                 />
@@ -147,16 +162,14 @@ function ActionDialog({ action }: { action: Action }) {
           )
         }
       </Loaded>
-      {loaded.data && !objection && !preview.error && (
+      {canPreview && !preview.error && (
         <Loaded from={losses}>{(data) => <Losses losses={data} isForced={isForced} onForce={setForced} />}</Loaded>
       )}
-      {action.preview && loaded.data && !objection && (
-        <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>
-      )}
+      {action.preview && canPreview && <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>}
       <Command text={isForced ? `${call.command} --force` : call.command} />
       <div class={action.preview || action.details ? "column" : "column tight sticky"}>
         <Notice text={objection} />
-        <Notice tone="bad" text={error || readOnlyReason.value} />
+        <Notice tone="bad" text={blame?.message || error || readOnlyReason.value} />
         <div class="row end">
           <button type="button" disabled={isBusy} onClick={close}>
             {action.dismissLabel ?? "Cancel"}

@@ -1,6 +1,7 @@
 /** The list of stacks, and one stack: the main page. */
 import { useEffect, useState } from "preact/hooks";
 import { ActionButton } from "../actions/ActionDialog";
+import { PromoteButton } from "../actions/environments";
 import { checkMayDeploy, controlStack, createPreview, removeStack, STACK_NAME } from "../actions/stacks";
 import type { CloneView, FollowView, IngressView, StackView, UnsettledDeploymentView } from "../api/schema";
 import { Command } from "../components/Command";
@@ -189,6 +190,7 @@ function StackCard({
           <Badge state={deployment.status} />
         </div>
       ))}
+      <Notice tone={toneOf(state)} text={stack?.state_reason} />
       <Notice text={stack?.problem || unsettled.map((deployment) => deployment.problem)} />
       <Bar share={sum("ready") / sum("desired")} tone={toneOf(state)} />
       <p class="muted">
@@ -216,6 +218,7 @@ export function StackPage({ id }: { id: string }) {
   const isNew = resource.status === 404 && can("read", id);
   const clone = clones.find(({ name }) => name === id);
   const follow = follows.data?.items.find((view) => view.stack === id);
+  const isEditable = !!follows.data && !follow;
   const props = { name: id, stack, follow, clone };
 
   const deployments = useApi("/v1/stacks/{stack}/deployments", { stack: id });
@@ -267,7 +270,13 @@ export function StackPage({ id }: { id: string }) {
       title={id}
       parent={<a href="#/stacks">Stacks</a>}
       state={stack ? stackHealth(stack, clone) : isNew ? "not deployed" : undefined}
-      actions={stack && <Actions stack={stack} clone={clone} isEditable={!!follows.data && !follow} />}
+      actions={
+        stack ? (
+          <Actions stack={stack} clone={clone} isEditable={isEditable} />
+        ) : (
+          isNew && isEditable && <PromoteButton stack={id} exists={false} />
+        )
+      }
     >
       <Loaded from={isNew ? { data: isFirstTabKnown } : { ...resource, data: !!stack }}>{() => tabs}</Loaded>
     </Page>
@@ -294,13 +303,14 @@ function Actions({ stack, clone, isEditable }: { stack: StackView; clone?: Clone
 }
 
 function Notices({ stack, follow, clone }: Props) {
-  const problems = (stack?.services ?? []).map(
-    ({ id, verdict, problem }) => (verdict || problem) && `${id}: ${verdict || problem}`,
-  );
+  // The stack's own reason covers the services that an outage affects.
+  const services = stack?.services.filter((service) => !(service.is_affected_by_outage && stack.state_reason)) ?? [];
+  const problems = services.map(({ id, verdict, problem }) => (verdict || problem) && `${id}: ${verdict || problem}`);
   return (
     <>
       <Notice tone="bad" text={clone?.error} />
       <Notice tone="busy" text={clone?.progress} />
+      {stack && <Notice tone={toneOf(stack.state)} text={stack.state_reason} />}
       <Notice text={[stack?.problem, ...problems, ...(clone?.warnings ?? []), ...(follow?.remarks ?? [])]} />
     </>
   );
