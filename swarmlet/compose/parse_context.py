@@ -81,6 +81,8 @@ class EnvFileUse:
     """Empty for an included project."""
     inline_names: frozenset[str] = frozenset()
     """The variables that the service's `environment` overrides."""
+    is_required: bool = False
+    place: SourceLocation | None = field(default=None, compare=False)
 
 
 class ComposeError(SwarmletError):

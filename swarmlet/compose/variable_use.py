@@ -33,7 +33,8 @@ def describe_variable_use(tree: Node | None, services: Services, context: ParseC
     for name, service in services.items():
         if not service.fields.parse_context.is_inactive:
             inline_names = frozenset(service.fields.environment)
-            env_files += [EnvFileUse(file.path, name, inline_names) for file in service.fields.env_file]
+            for file in service.fields.env_file:
+                env_files.append(EnvFileUse(file.path, name, inline_names, file.required, file.node.place))
 
     # Only previews have this variable, and their rehearsals go without it.
     absent = [variable for variable in context.diagnostics.absent_variables if variable.name != PREVIEW_HOST_VARIABLE]

@@ -252,6 +252,23 @@ class VariableView(ApiModel):
 
     name: str
     value: str | None = Field(default=None, repr=False)
+    is_generated: bool = False
+    """True unless its value is known to have come from outside the cluster."""
+
+
+class UndeployedVariable(ApiModel):
+    """A stored variable that the stack's files use, and that has changed since its current deployment."""
+
+    name: str
+    action: Literal["set", "unset"]
+
+
+class UndeployedVariables(ApiModel):
+    """The changes of stored variables that wait for a deploy. A restart does not apply them."""
+
+    changes: list[UndeployedVariable]
+    is_known: bool = True
+    """False if the current deployment has no record of its variables, and they may have changed since."""
 
 
 class VariablesChange(RequestModel):

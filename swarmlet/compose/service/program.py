@@ -48,6 +48,7 @@ from swarmlet.compose.scalars import (
     variable_pairs,
 )
 from swarmlet.compose.service.build import BuildFields, expand_build, read_build, rebase_context
+from swarmlet.compose.stored_env_file import is_project_env_file
 from swarmlet.compose.tree.env_file import parse_env_file, parse_raw_env_file
 from swarmlet.compose.tree.interpolation import chain_variables
 from swarmlet.compose.yaml_nodes import Mapping, Node, Sequence
@@ -165,6 +166,8 @@ def _load_env_files(
             if content is None:
                 if file.required and not context.is_inactive:
                     remedy = "create it beside the Compose file or write 'required: false'"
+                    if is_project_env_file(file.path):
+                        remedy = f"store its variables with the stack, {remedy}"
                     missing = MissingInput(InputKind.ENV_FILE, file.path)
                     raise compose_error_at(file.node, f"the file {file.path} is missing, {remedy}", missing)
                 continue

@@ -24,6 +24,7 @@ from swarmlet.api.schema.stacks import (
     ServiceSelection,
     StackRemovalReply,
     StackView,
+    UndeployedVariables,
     VariablesChange,
     VariablesReply,
     VariableView,
@@ -75,6 +76,9 @@ REMOVE_STACK = Endpoint(
 )
 LIST_VARIABLES = Endpoint("GET /v1/stacks/{stack}/env", in_stack(Permission.READ), reply=list[VariableView])
 REVEAL_VARIABLES = Endpoint("GET /v1/stacks/{stack}/env/values", in_stack(Permission.DEPLOY), reply=list[VariableView])
+LIST_UNDEPLOYED_VARIABLES = Endpoint(
+    "GET /v1/stacks/{stack}/env/changes", in_stack(Permission.READ), reply=UndeployedVariables
+)
 CHANGE_VARIABLES = Endpoint(
     "PATCH /v1/stacks/{stack}/env",
     in_stack(Permission.DEPLOY),

@@ -28,6 +28,7 @@ from swarmlet.features.templates.endpoints import (
 from swarmlet.model.deployments import Deployment, Origin
 from swarmlet.model.ids import StackName
 from swarmlet.model.redaction import SOUNDS_SECRET
+from swarmlet.model.stack_variables import DOMAIN_VARIABLE
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
@@ -137,7 +138,7 @@ class Installer:
         if reply.obstacles:
             return
 
-        if self._project.hosts and not call.body.domain and review.DOMAIN_VARIABLE not in self._stored:
+        if self._project.hosts and not call.body.domain and DOMAIN_VARIABLE not in self._stored:
             self._report(review.check_default_domain(reply.domain, call.agent.membership.observed().nodes.values()))
         deployment = self._create_deployment(call.state)
         plan, transaction = await planner.preview(deployment)

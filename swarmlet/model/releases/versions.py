@@ -160,6 +160,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "AlertRule.dns-not-following": VersionedFeature(5, "DNS failover"),
     "VolumeOperation.converts_on_target": VersionedFeature(6, "a conversion on another node"),
     "RestoreRecord.clone": VersionedFeature(7, "a restore into another stack"),
+    "ProjectInputs.stored_variables": VersionedFeature(7, "deployed variables", instead=DowngradeAction.DEFAULT),
     "Deployment.promoted_from": VersionedFeature(7, "promotions", instead=DowngradeAction.DEFAULT),
     "Deployment.promoted_number": VersionedFeature(7, "promotions", instead=DowngradeAction.DEFAULT),
     "CopyReport.free_inodes": VersionedFeature(7, "a disk's inodes", instead=DowngradeAction.DEFAULT),

@@ -19,6 +19,7 @@ from swarmlet.model.repositories import RepositoryPlace
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.stack_variables import DeployedVariables
 from swarmlet.model.state import ClusterState
 from swarmlet.model.updates import TextPlace
 from swarmlet.model.written_values import WrittenValues, select_compose_files
@@ -66,6 +67,8 @@ class ProjectInputs(FrozenModel):
     """Where each service's `image` is written, so that an update can change its version."""
     indirect_variables: tuple[str, ...] = ()
     """The variables that had a value which `StackSource.variables` lacks: see `DeployRequest.indirect_variables`."""
+    stored_variables: DeployedVariables | None = None
+    """None if they are not known."""
     # The remaining fields are copies of the `DeployRequest` fields with the same names.
     folder: str = ""
     repository: RepositoryPlace | None = None

@@ -134,9 +134,14 @@ class _Comparison:
 
     def _compare_env_file(self, path: str, allows_deleted_lines: bool) -> set[str]:
         """Return the variables to which an env file may no longer give the value that it gave."""
+        from swarmlet.compose.stored_env_file import format_stand_in, is_project_env_file
         from swarmlet.compose.tree.env_file import outline_env_file
 
-        earlier_lines = outline_env_file(self._source.files.get(path, ""))
+        earlier_text = self._source.files.get(path, "")
+        deployed = self._source.project.stored_variables
+        if deployed and deployed.env_file_names and is_project_env_file(path):
+            earlier_text = format_stand_in(deployed.env_file_names)
+        earlier_lines = outline_env_file(earlier_text)
         lines = outline_env_file(self._request.files.get(path, ""))
         # A list of bare names, which stands in for a missing `.env`, is no edit of that file.
         is_edit = allows_deleted_lines and any(lines.values())

@@ -8,6 +8,7 @@ from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
 from swarmlet.features.deployments.plan.edits import require_edited_deployment
+from swarmlet.features.deployments.plan.stored_variables import has_same_files
 from swarmlet.model.access import CREDENTIALS, Principal
 from swarmlet.model.clone_purposes import ClonePurpose
 from swarmlet.model.clones import CloneStep
@@ -18,6 +19,7 @@ from swarmlet.model.quantities import format_name_list
 from swarmlet.model.releases.features import downgrade_to_level
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, StateKey
 from swarmlet.model.spec import StackSpec
+from swarmlet.model.stack_variables import DeployedVariables
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.updates import TextPlace
@@ -40,6 +42,7 @@ def describe_release(
     author: str,
     request: DeployRequest,
     parsed: "ParsedStack",
+    stored_variables: DeployedVariables,
 ) -> Release:
     """Return what to record of a deploy. Without a key (dry run), there is no source. Raises `AdmissionError`."""
     stack = StackName(parsed.name)
@@ -53,21 +56,24 @@ def describe_release(
         require_edited_deployment(state, stack, request.edits)
 
     encrypted_source = ""
+    has_current_files = False
     if key is not None:
         # The variables for a rehearsal may be secrets too.
         specs = list(parsed.services.values())
         specs += [overrides.apply(parsed.services[name]) for name, overrides in parsed.rehearsal_overrides.items()]
         source = describe_source(request.collect_texts(), request.variables, request.profiles, specs)
-        source = source.model_copy(update={"project": _describe_project(state, request, parsed)})
+        source = source.model_copy(update={"project": _describe_project(state, request, parsed, stored_variables)})
         encrypted_source = encrypt_source(state, vault, key, stack, source)
         # An unchanged source must keep its ciphertext, even after the key has been rotated.
         if current and current.value.source:
             with suppress(SecretUndecryptable):
-                if decrypt_source(state, vault, stack, current.value.source) == source:
+                current_source = decrypt_source(state, vault, stack, current.value.source)
+                has_current_files = has_same_files(current_source, source)
+                if current_source == source:
                     encrypted_source = current.value.source
 
     # Saving the current files unchanged does not make them an edit.
-    differs_from_project = current is not None and (current.value.is_edit or encrypted_source != current.value.source)
+    differs_from_project = current is not None and (current.value.is_edit or not has_current_files)
     return Release(
         author=author,
         source=encrypted_source,
@@ -76,7 +82,9 @@ def describe_release(
     )
 
 
-def _describe_project(state: ClusterState, request: DeployRequest, parsed: "ParsedStack") -> ProjectInputs:
+def _describe_project(
+    state: ClusterState, request: DeployRequest, parsed: "ParsedStack", stored_variables: DeployedVariables
+) -> ProjectInputs:
     """Return what a later edit needs in place of the project's directory. See `edits.complete_edit`."""
     sources = parsed.content_sources.items()
     image_places = {}
@@ -91,6 +99,7 @@ def _describe_project(state: ClusterState, request: DeployRequest, parsed: "Pars
         secret_variables={id_: source.variable for id_, source in sources if source.variable},
         image_places=image_places,
         indirect_variables=tuple(sorted(indirect_names)),
+        stored_variables=stored_variables,
         folder=request.folder,
         repository=request.repository,
         executables=request.executables,

@@ -13,9 +13,11 @@ from swarmlet.features.deployments.plan.compose_files import collect_files, pars
 from swarmlet.features.deployments.plan.deploy_thread import run_in_deploy_thread
 from swarmlet.features.deployments.plan.edits import Origin, complete_edit, find_redeclared, load_mounted_values
 from swarmlet.features.deployments.plan.inputs import Inputs
+from swarmlet.features.deployments.plan.stored_variables import StoredVariables
 from swarmlet.features.ingress.certificates.imports import ValidatedCertificate
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.ids import StackName
+from swarmlet.model.stack_variables import DeployedVariables
 from swarmlet.workloads.admission.ports import find_http_port_owner
 from swarmlet.workloads.encryption.variables import decrypt_variables
 
@@ -37,6 +39,7 @@ class ParsedRequest(NamedTuple):
     """The values of its secrets and configs, by id."""
     kept_secret_ids: Collection[str]
     """Those whose present values an edit keeps."""
+    stored_variables: DeployedVariables
 
 
 async def parse_request(agent: AgentContext, stack: StackName, inputs: Inputs) -> ParsedRequest:
@@ -57,9 +60,13 @@ async def parse_request(agent: AgentContext, stack: StackName, inputs: Inputs) -
     # The files are parsed with the stack's stored variables, which those of the request override.
     stored = decrypt_variables(agent.consensus.replica.state, agent.vault, stack)
     request_with_variables = request.model_copy(update={"variables": stored | request.variables})
+    variables = await run_in_deploy_thread(
+        StoredVariables, agent.consensus.replica.state.copy(), agent.vault, stack, request, stored
+    )
+    request_with_variables.files = variables.own_files | variables.stand_ins
     # The deployment's source omits stored values, whether or not the client has sent them.
     unstored_variables = request.variables.items() - stored.items()
-    request = request.model_copy(update={"variables": dict(sorted(unstored_variables))})
+    request = request.model_copy(update={"variables": dict(sorted(unstored_variables)), "files": variables.own_files})
 
     context = agent.admission_context().without_foreign_ports(request.vacated_ports)
     proxy = find_http_port_owner(agent.consensus.replica.state, context, ignored_stack=stack)
@@ -67,11 +74,17 @@ async def parse_request(agent: AgentContext, stack: StackName, inputs: Inputs) -
     collect = partial(collect_files, principal.name, stack, proxy=proxy, mounted_fingerprints=mounted)
     files = await collect(request_with_variables, {**kept, **secrets})
     parsed, certificates = await parse_files(files)
+    is_withheld = variables.must_withhold(parsed)
+    if is_withheld:
+        request_with_variables.files = variables.own_files
     # A secret that the edit takes from another file or variable must not keep its old value, so parse again.
-    if redeclared := find_redeclared(origins, parsed):
+    redeclared = find_redeclared(origins, parsed)
+    if redeclared or is_withheld:
         kept = {id_: envelope for id_, envelope in kept.items() if id_ not in redeclared}
         files = await collect(request_with_variables, {**kept, **secrets})
         parsed, certificates = await parse_files(files)
     if agent.consensus.replica.state.is_copy(stack):
         certificates = ()  # they are for the parent's hosts
-    return ParsedRequest(request, principal, parsed, files, certificates, {**kept, **secrets}, kept.keys())
+    parsed = variables.add_warnings(parsed, is_withheld=is_withheld)
+    deployed = variables.describe(parsed, is_withheld=is_withheld)
+    return ParsedRequest(request, principal, parsed, files, certificates, {**kept, **secrets}, kept.keys(), deployed)

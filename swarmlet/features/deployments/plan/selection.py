@@ -135,7 +135,8 @@ def _describe_release(
     state = snapshot.state
     recorded_request = omit_old_copies(parsed.request, bundles.paths)
     recorded_request.repository = choose_recorded_place(state, vault, deployment.stack, parsed.request)
-    release = describe_release(state, vault, key, parsed.principal.name, recorded_request, parsed.stack)
+    author = parsed.principal.name
+    release = describe_release(state, vault, key, author, recorded_request, parsed.stack, parsed.stored_variables)
     if deployment.updates and (updated := state.current_deployment(deployment.stack)):
         # Files that lack an update are held by the risk `downgrades`, and those that have it replace no edit.
         release = replace(release, is_edit=updated.value.is_edit)

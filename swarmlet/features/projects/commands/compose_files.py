@@ -34,6 +34,7 @@ from swarmlet.compose import (
     check_stack,
     declared_name,
 )
+from swarmlet.compose.stored_env_file import format_stand_in, is_project_env_file
 from swarmlet.errors import ActionFailed
 from swarmlet.features.projects.commands.dot_env import (
     ProjectVariables,
@@ -206,9 +207,8 @@ def _open_project(
 
     def read_file(name: str) -> str | None:
         text = files_on_disk.get(name)
-        if text is None and os.path.normpath(name) == ".env":
-            # Make up a `.env` that lists only names. The parser then looks up each value among the variables.
-            return "".join(f"{variable}\n" for variable in sorted(all_variables.stored)) or None
+        if text is None and is_project_env_file(name) and all_variables.stored:
+            return format_stand_in(all_variables.stored)
         return text
 
     inputs = replace(inputs, variables=CachingLookup(all_variables.find), files=CachingLookup(read_file))
@@ -222,7 +222,7 @@ def _load_references(project: ComposeProject, all_variables: ProjectVariables) -
     while all_variables.drop_empty(parsed.variable_use.absent):
         inputs = replace(inputs, variables=CachingLookup(all_variables.find))
         parsed = check_stack(stack, inputs)
-    if any(use.service and os.path.normpath(use.path) == ".env" for use in parsed.variable_use.env_files):
+    if any(use.service and is_project_env_file(use.path) for use in parsed.variable_use.env_files):
         all_variables.note_env_file()
     own_variables = {name: bool(all_variables.find(name)) for name in _list_client_variables(parsed)}
     all_variables.require_sound_lines(stack)

@@ -15,13 +15,18 @@ from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.losses import Destruction, ForceOption, destroy
 from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import print_result
-from swarmlet.client import ApiClient
+from swarmlet.client import ApiClient, ApiError
 from swarmlet.compose import format_env_line, locate_variables, parse_env_file
 from swarmlet.features.projects.commands import compose_files
 from swarmlet.features.projects.commands.compose_files import ComposeProject
 from swarmlet.features.projects.commands.default_stack import DefaultStackOption
 from swarmlet.features.projects.commands.names import require_own_project
-from swarmlet.features.stacks.endpoints import CHANGE_VARIABLES, LIST_VARIABLES, REVEAL_VARIABLES
+from swarmlet.features.stacks.endpoints import (
+    CHANGE_VARIABLES,
+    LIST_UNDEPLOYED_VARIABLES,
+    LIST_VARIABLES,
+    REVEAL_VARIABLES,
+)
 
 app = typer.Typer(name="env", no_args_is_help=True, help="Manage the variables that are stored with a stack.")
 
@@ -45,12 +50,28 @@ def list_variables(
     stack: DefaultStackOption = None,
     reveal: Annotated[bool, typer.Option("--reveal", help="Print the values too, as an env file.")] = False,
 ) -> None:
-    """List the names of a stack's stored variables."""
+    """List the names of a stack's stored variables, and the changes that are not deployed yet."""
     stack = _choose_stack(stack)
     endpoint = REVEAL_VARIABLES if reveal else LIST_VARIABLES
     columns = "name value" if reveal else "name"
     empty = f"{stack} has no stored variables: run 'swarmlet env set --stack {stack} NAME'"
-    show_table(connect().call(endpoint, stack), columns, empty=empty, exact_line=_format_assignment if reveal else None)
+    client = connect()
+    show_table(client.call(endpoint, stack), columns, empty=empty, exact_line=_format_assignment if reveal else None)
+    if notice := _describe_undeployed(client, stack):
+        print(notice, file=sys.stderr)
+
+
+def _describe_undeployed(client: ApiClient, stack: str) -> str:
+    """Return a line about the changes that the stack's services lack. It is empty if there are none."""
+    try:
+        undeployed = client.call(LIST_UNDEPLOYED_VARIABLES, stack)
+    except ApiError as error:
+        return f"Changes that are not deployed cannot be shown: {error}"
+    remedy = f"Run 'swarmlet deploy {stack}'."
+    if not undeployed.is_known:
+        return f"Changes may not be deployed. {remedy}"
+    changes = [f"{change.name} ({change.action})" for change in undeployed.changes]
+    return f"Not deployed yet: {', '.join(changes)}. {remedy}" if changes else ""
 
 
 def _format_assignment(view: VariableView) -> str:

@@ -17,6 +17,7 @@ from swarmlet.api.schema.stacks import (
     ServiceSelection,
     StackRemovalReply,
     StackView,
+    UndeployedVariables,
     VariablesChange,
     VariablesReply,
     VariableView,
@@ -26,13 +27,14 @@ from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
 from swarmlet.features.stacks.removal import StackRemoval
 from swarmlet.features.stacks.states import summarize_services
+from swarmlet.features.stacks.variable_changes import find_undeployed_variables
 from swarmlet.features.volumes.core.health import describe_stall, find_stalled_stacks
 from swarmlet.model.activity import add_event
 from swarmlet.model.clone_purposes import find_reserved_purpose
 from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.releases.versions import FIRST_LEVEL
-from swarmlet.model.stack_variables import GENERATED_BYTES
+from swarmlet.model.stack_variables import GENERATED_BYTES, STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
@@ -103,7 +105,15 @@ async def list_variables(call: Call) -> list[VariableView]:
     if values:  # the CLI asks even for stacks without variables, and an empty reply reveals nothing
         call.audit_read()
     names = list_variable_names(call.state, stack)
-    return [VariableView(name=name, value=values.get(name)) for name in names]
+    supplied = call.state.tables[STACK_VARIABLES].objects[stack].value.supplied if names else ()
+    return [VariableView(name=name, value=values.get(name), is_generated=name not in supplied) for name in names]
+
+
+@routes.handle(endpoints.LIST_UNDEPLOYED_VARIABLES, by_voter=True)
+async def list_undeployed_variables(call: Call) -> UndeployedVariables:
+    """List the changes of stored variables that a stack's current deployment lacks."""
+    await call.catch_up()
+    return find_undeployed_variables(call.state, call.agent.vault, StackName(call.path["stack"]))
 
 
 @routes.handle(endpoints.CHANGE_VARIABLES)

@@ -12,12 +12,11 @@ from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.observed import Liveness, ObservedNode
 from swarmlet.model.spec import StackSpec
-from swarmlet.model.stack_variables import ORIGIN_VARIABLE
+from swarmlet.model.stack_variables import DOMAIN_VARIABLE, ORIGIN_VARIABLE
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import AdmissionRefusal
 from swarmlet.workloads.admission.offline import check_offline
 
-DOMAIN_VARIABLE = "TEMPLATE_DOMAIN"
 LOCAL_DOMAIN = "localhost"
 
 
