@@ -415,6 +415,13 @@ def test_commit_approves_nothing(cluster: Releases, approver: str) -> None:
         gate.build_approval(stored, [RISK.id], Principal(approver, ()), cluster.now)
 
 
+def test_claimed_name_does_not_make_an_author_another_person(cluster: Releases) -> None:
+    stored = cluster.stored(cluster.open(DeploymentStatus.HELD, origin=Origin.GIT, author="unix:root", risks=(RISK,)))
+
+    with pytest.raises(AdmissionError, match="needs the approval of a person"):
+        gate.build_approval(stored, [RISK.id], Principal("unix:root (ada)", ()), cluster.now)
+
+
 def list_problems(cluster: Releases) -> list[str]:
     return list_deployment_problems(cluster.state, lambda _stack: True)
 

@@ -400,7 +400,7 @@ def test_node_that_drops_out_after_the_plan_keeps_its_data(cluster: RestoringClu
     cluster.run(30)
     plan = plan_point_restore(cluster.inputs, point, "ada", "at now")
 
-    with pytest.raises(AdmissionError, match=r"n1 is not responding.* pass --force or remove n1"):
+    with pytest.raises(AdmissionError, match=r"n1 is not responding.* remove n1 or force the request"):
         build_restore_start(cluster.inputs, plan)
 
 

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from msgspec import Struct
 
 from swarmlet.features.deployments.plan.core import Plan
-from swarmlet.model.access import Principal
+from swarmlet.model.access import Principal, strip_claim
 from swarmlet.model.deployments import (
     Approval,
     Deployment,
@@ -152,7 +152,7 @@ def build_approval(
     Raises `AdmissionError`.
     """
     deployment = stored.value
-    is_own_deployment = not deployment.origin.is_user and approver.name == deployment.author
+    is_own_deployment = not deployment.origin.is_user and strip_claim(approver.name) == strip_claim(deployment.author)
     if is_own_deployment or approver.name.startswith(GIT_PRINCIPAL_PREFIX):
         raise refuse(deployment, f"needs the approval of a person, not of {approver.name}")
     if set(risk_ids) <= {approval.risk for approval in deployment.approvals}:
