@@ -1,4 +1,4 @@
-# Scrapes every node of a swarmlet cluster. Set api.listen = "0.0.0.0:8420" on each node, and create beside this file:
+# Scrapes every node of a swarmlet cluster. Turn on the cluster setting api.public, and create beside this file:
 #
 #   swarmlet auth token prometheus --role viewer --ttl 365d > swarmlet.token
 #   swarmlet auth roots > swarmlet-ca.pem

@@ -139,7 +139,7 @@ class AcmeSettings(ConfigSection):
     """Automatic certificates from Let's Encrypt or another ACME CA."""
 
     email: values.Email = ""
-    """Contact address for a new ACME account. Setting it enables ACME, and accepts the CA's terms of service."""
+    """Contact address of the ACME account. Setting it enables ACME, and accepts the CA's terms of service."""
     directory: values.PublicHttpsUrl = LETS_ENCRYPT
     """URL of the CA's ACME directory. The default is Let's Encrypt."""
     ca_file: values.FilePath | None = Field(default=None, examples=["/etc/swarmlet/acme-ca.pem"])
