@@ -23,10 +23,13 @@ import {
   describeStatus,
   appendLines,
   countDropped,
+  findUndoneAttempt,
   hasChangedRisk,
   listStages,
 } from "../src/logic/deployments";
-import { addRoute } from "../src/logic/compose";
+import { addRoute, listRouteTargets } from "../src/logic/compose";
+import { findBlame } from "../src/logic/remedies";
+import { describePendingChanges, describeWhitespace, dropFinalBreaks } from "../src/logic/values";
 import { buildGitChange, fillGitForm, widensTokenScope } from "../src/logic/git";
 import { describeFiles, isSamePlan } from "../src/logic/plans";
 import { listProblems } from "../src/logic/problems";
@@ -357,4 +360,77 @@ test("an update is not offered while it has a waiting or running deployment", ()
     ["available", "failed"],
   );
   equal(isOffered({ status: "available", can_apply: false } as UpdateView), false);
+});
+
+test("the likeliest web server comes first, with the ports of all its files", () => {
+  const base = `
+x-app: &app {image: shop, expose: [8000, 53/udp]}
+services:
+  db: {image: "docker.io/library/postgres:17"}
+  cache: {image: own, ports: ["127.0.0.1:6379:6379"]}
+  empty:
+  web: {<<: *app}
+`;
+  const override = "services: {web: {ports: [{target: 8000}, '80:${PORT:-3000}']}}";
+  const targets = listRouteTargets([
+    ["compose.yaml", base],
+    ["override.yaml", override],
+    ["broken.yaml", "services: {a: *unknown}"],
+  ]);
+  deepEqual(targets, [
+    { name: "web", file: "compose.yaml", ports: ["8000", "${PORT:-3000}"], isDatabase: false },
+    { name: "empty", file: "compose.yaml", ports: [], isDatabase: false },
+    { name: "db", file: "compose.yaml", ports: [], isDatabase: true },
+    { name: "cache", file: "compose.yaml", ports: ["6379"], isDatabase: true },
+  ]);
+});
+
+test("only a value of one line loses its final line breaks", () => {
+  deepEqual(["a\n\n", "a\nb\n", "a \n", "", "\n"].map(dropFinalBreaks), ["a", "a\nb\n", "a ", "", ""]);
+  equal(describeWhitespace("a"), "");
+  equal(describeWhitespace("a \n"), "It begins or ends with whitespace, which is stored too.");
+});
+
+test("unknown changes of variables are not reported as none", () => {
+  const describe = (view: object) => describePendingChanges(view as Parameters<typeof describePendingChanges>[0]);
+  equal(describe({ is_known: true, changes: [] }), "");
+  equal(describe({ is_known: false, changes: [] }), "Changes of the stored variables may not be deployed.");
+  equal(describe({ is_known: true, changes: [{ name: "A", action: "unset" }] }), "1 change is not deployed: A (removed).");
+});
+
+test("an error names the visible control of its field, by its label", () => {
+  const fields = [
+    { label: "Bucket", path: "access.url" },
+    { label: "Server", path: "access.url" },
+    { label: "Files", path: "options.files" },
+    { label: "Kind" },
+  ];
+  const blame = (field: string) =>
+    findBlame(fields, (index) => index > 0, { title: "", status: 422, detail: "", cause: "it is too long", field });
+  deepEqual(blame("access.url"), { index: 1, remark: "It is too long.", message: "Server: it is too long" });
+  equal(blame("options.files.0")?.index, 2);
+  equal(blame("options.files_max"), undefined);
+});
+
+test("an attempt is undone until a later release runs or waits", () => {
+  const find = (...deployments: object[]) => findUndoneAttempt(deployments as DeploymentView[])?.number;
+  const failed = { number: 2, status: "rolled back" };
+  const rollback = { number: 3, status: "healthy", rollback_to: 1, is_current: true };
+  equal(find({ number: 4, status: "failed", is_only_rehearsal: true }, rollback, failed), 2);
+  equal(find({ number: 4, status: "held" }, rollback, failed), undefined);
+  equal(find({ number: 4, status: "healthy", is_current: true }, failed), undefined);
+});
+
+test("an outage is one problem, with the nodes and services that it covers", () => {
+  const outage = { has_quorum: true, nodes: ["b"], down: ["shop.web"], degraded: [], blocked: [], problem: "b is down." };
+  const findings = ["b", "shop.web", "blog.web"].map((subject) => ({ subject, verdict: "fails", affects: [] }));
+  const nodes = [{ id: "1", name: "b", liveness: "dead" }] as NodeView[];
+  const problems = listProblems(findings as unknown as FailureCauseView[], [outage.problem], [], nodes, [], outage);
+  deepEqual(
+    problems.map(({ subject, verdict }) => [subject, verdict]),
+    [
+      ["", "b is down."],
+      ["blog.web", "fails"],
+    ],
+  );
 });

@@ -10,6 +10,7 @@ import { describeWhitespace, dropFinalBreaks } from "../logic/values";
 import { can } from "../state/cluster";
 import { drafts, isEdited, setDraft } from "../state/drafts";
 import type { Action } from "./action";
+import { KeptVariables } from "./KeptVariables";
 import { PLAN } from "./Plan";
 
 export const STACK_NAME: Field = {
@@ -38,6 +39,7 @@ export const controlStack = (stack: string, label: keyof typeof CONTROLS): Actio
   ...onStack(stack),
   label,
   description: CONTROLS[label],
+  details: label !== "Stop" && <KeptVariables stack={stack} />,
   isDestructive: label !== "Start",
   build: () => ({
     method: "POST",

@@ -1,5 +1,5 @@
 /** Combines the diagnosis, which takes seconds, with the live status, which gives no causes. */
-import type { FailureCauseView, NodeView, ServiceView, UnsettledDeploymentView } from "../api/schema";
+import type { FailureCauseView, NodeView, OutageView, ServiceView, UnsettledDeploymentView } from "../api/schema";
 import { deploymentUrl } from "./deployments";
 import { toneOf, type Tone } from "./health";
 import { pageUrl } from "./urls";
@@ -14,8 +14,8 @@ interface Problem {
 }
 
 /**
- * List the findings, dead nodes, deployments that need attention, and then the other status messages, except those
- * about a service that a finding explains.
+ * List an outage, the findings, dead nodes, deployments that need attention, and then the other status messages. One
+ * cause is one problem, so nothing is listed that the outage or a finding explains.
  */
 export function listProblems(
   findings: FailureCauseView[],
@@ -23,19 +23,23 @@ export function listProblems(
   services: ServiceView[],
   nodes: NodeView[],
   deployments: UnsettledDeploymentView[],
+  outage: OutageView | null = null,
 ): Problem[] {
   const urls = new Map([
     ...nodes.map(({ name, id }) => [name, pageUrl("nodes", id, "diagnosis")] as const),
     ...services.map(({ id }) => [id, pageUrl("services", id, "diagnosis")] as const),
   ]);
-  const explained = new Set(findings.flatMap((finding) => [finding.subject, ...finding.affects]));
-  const problems: Problem[] = findings.map((finding) => ({
+  const affected = outage ? [...outage.nodes, ...outage.down, ...outage.degraded, ...outage.blocked] : [];
+  const explained = new Set([...affected, ...findings.flatMap((finding) => [finding.subject, ...finding.affects])]);
+  const otherFindings = findings.filter(({ subject }) => !affected.includes(subject));
+  const problems: Problem[] = otherFindings.map((finding) => ({
     ...finding,
     verdict: finding.verdict.startsWith(`${finding.subject} `)
       ? finding.verdict.slice(finding.subject.length + 1)
       : finding.verdict,
     tone: "bad",
   }));
+  if (outage) problems.unshift({ subject: "", verdict: outage.problem, tone: "bad" });
   for (const { name, liveness } of nodes) {
     if (liveness === "dead" && !explained.has(name)) problems.push({ subject: name, verdict: "is down", tone: "bad" });
   }
@@ -44,7 +48,7 @@ export function listProblems(
     problems.push({ subject: "", verdict: problem, tone: toneOf(status), url: deploymentUrl(deployment) });
   }
   for (const message of messages) {
-    if (deployments.some(({ problem }) => problem === message)) continue;
+    if (message === outage?.problem || deployments.some(({ problem }) => problem === message)) continue;
     const down = services.find(({ id, status }) => status === "down" && message.startsWith(`${id} `));
     const [, subject = "", verdict = message] = (down ? /^(\S+) (.*)/s : /^(\S+): (.*)/s).exec(message) ?? [];
     const isRepeated = explained.has(subject) && services.some(({ id }) => id === subject);

@@ -23,6 +23,7 @@ import { Feed } from "../panels/Feed";
 import { branchOf, Commit, Git } from "../panels/Git";
 import { Logs } from "../panels/Logs";
 import { Metrics } from "../panels/Metrics";
+import { PendingVariables } from "../panels/PendingVariables";
 import { ServerLoss } from "../panels/ServerLoss";
 import { Endpoints, Services } from "../panels/Services";
 import { Variables } from "../panels/Variables";
@@ -255,7 +256,12 @@ export function StackPage({ id }: { id: string }) {
             ),
             Git: <Git stack={id} follows={items} />,
             Updates: stack && !stack.parent && <StackUpdates stack={id} />,
-            Variables: <Variables stack={id} followsGit={!!follow} />,
+            Variables: (
+              <>
+                {stack && <PendingVariables stack={id} follow={follow} />}
+                <Variables stack={id} followsGit={!!follow} />
+              </>
+            ),
             Data: stack && <Data stack={id} />,
             Logs: stack && <Logs stack={id} />,
             Metrics: stack && <Metrics stack={id} />,
@@ -312,6 +318,7 @@ function Notices({ stack, follow, clone }: Props) {
       <Notice tone="busy" text={clone?.progress} />
       {stack && <Notice tone={toneOf(stack.state)} text={stack.state_reason} />}
       <Notice text={[stack?.problem, ...problems, ...(clone?.warnings ?? []), ...(follow?.remarks ?? [])]} />
+      {stack && <PendingVariables stack={stack.name} follow={follow} />}
     </>
   );
 }

@@ -12,7 +12,28 @@ import { useApi, useSampledApi } from "../state/resource";
 const SHOWN_MAX = 5;
 const DIAGNOSIS_INTERVAL_MS = 30_000;
 
-export function Problems({ services, nodes }: { services: ServiceView[]; nodes: NodeView[] }) {
+interface Props {
+  services: ServiceView[];
+  nodes: NodeView[];
+}
+
+/** Show the problems, and below them the standing conditions, which need no action now. */
+export const Problems = (props: Props) => (
+  <>
+    <ProblemList {...props} />
+    {!!status.value.data?.notes.length && (
+      <div class="notice neutral">
+        {status.value.data.notes.map((note) => (
+          <p>
+            <Prose text={note} />
+          </p>
+        ))}
+      </div>
+    )}
+  </>
+);
+
+function ProblemList({ services, nodes }: Props) {
   // Diagnosing the whole cluster makes every node read logs.
   const symptoms = [...services.map((service) => service.status + !service.verdict), ...nodes.map(nodeHealth)];
   const diagnosis = useSampledApi("/v1/diagnose", DIAGNOSIS_INTERVAL_MS, symptoms.join());
@@ -21,7 +42,8 @@ export function Problems({ services, nodes }: { services: ServiceView[]; nodes: 
   const backups = useApi("/v1/stack-backups").data?.items ?? [];
   const lacksBackups = backups.some(({ volumes, schedule }) => volumes.length && !schedule);
   const messages = status.value.data?.problems ?? [];
-  const problems = listProblems(diagnosis.data?.findings ?? [], messages, services, nodes, deployments);
+  const findings = diagnosis.data?.findings ?? [];
+  const problems = listProblems(findings, messages, services, nodes, deployments, status.value.data?.outage);
   const gap = status.value.error ?? diagnosis.error ?? diagnosis.data?.missing.slice(0, SHOWN_MAX).join("; ");
   if (!problems.length) {
     if (gap) return <Notice text={`The diagnosis is incomplete: ${gap}`} />;
@@ -48,7 +70,7 @@ export function Problems({ services, nodes }: { services: ServiceView[]; nodes: 
         <article class={`entry marked problem ${tone}`}>
           <div>
             <p>
-              <strong>{subject}</strong> {verdict}
+              <strong>{subject}</strong> <Prose text={verdict} />
             </p>
             <p class="muted">
               <Prose text={advice} />

@@ -4,6 +4,7 @@ import type * as api from "../api/schema";
 import { formatCount, quote, stackOf } from "../logic/format";
 import type { Action } from "./action";
 import { toast } from "./ActionDialog";
+import { KeptVariables } from "./KeptVariables";
 import { PLAN } from "./Plan";
 
 const STOPPED = "It is stopped. Start its stack first.";
@@ -33,6 +34,7 @@ export const restart = ({ id, is_stopped }: api.ServiceView): Action => ({
   ...onService(id),
   label: "Restart",
   description: "Restart all tasks, following the service's update policy.",
+  details: <KeptVariables stack={stackOf(id)} />,
   obstacle: is_stopped && STOPPED,
   isDestructive: true,
   build: () => ({ method: "POST", path: `/v1/services/${id}/restart`, command: `swarmlet restart --rolling ${id}` }),
