@@ -13,7 +13,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from lab.cluster import SWARMLET, Cluster, cluster, eventually
+from swarmlet.client import ApiClient
 from swarmlet.cluster.pki.host_certificates import create_signing_request, generate_server_key, key_pem
+from swarmlet.features.access.endpoints import WHOAMI
 from tests.features.dashboard.dashboard_builders import follow_link, log_in
 
 COMPOSE = """
@@ -65,7 +67,7 @@ async def test_command_opens_the_link_in_the_browser(pair: Cluster) -> None:
 
 async def test_tunnel_does_not_lend_the_identity_of_the_unix_socket(pair: Cluster) -> None:
     with a_tunnel("--port", "0", SWARMLET_ADDR=f"unix://{pair.agents[0].socket}") as link:
-        await check_tunnel(link, f"unix:{os.geteuid()}")
+        await check_tunnel(link, ApiClient(f"unix://{pair.agents[0].socket}").call(WHOAMI).name)
 
 
 async def test_tunnel_does_not_lend_the_client_certificate(pair: Cluster, tmp_path: Path) -> None:

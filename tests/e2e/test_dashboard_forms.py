@@ -230,13 +230,13 @@ def test_phone_has_a_menu_and_no_page_is_cut_off(lab: Cluster, browser: Browser)
     with open_dashboard(lab, browser, lab.token, viewport=PHONE) as page:
         sections = page.get_by_role("navigation", name="Sections")
         expect(sections).to_be_hidden()
-        button(page, "Menu").click()
+        page.get_by_role("button", name="Menu").click()
         check_page(page)
         names = sections.get_by_role("link").all_inner_texts()
         page.keyboard.press("Escape")
 
         for name in names:
-            button(page, "Menu").click()
+            page.get_by_role("button", name="Menu").click()
             sections.get_by_role("link", name=name).click()
             expect(page.locator("h1")).to_have_text(name)
             expect(sections).to_be_hidden()

@@ -331,7 +331,7 @@ def test_phone_offers_the_editor_and_exact_times(lab: Cluster, browser: Browser)
         check_both_widths(page)
 
         visit(page, "stacks/phone")
-        button(page, "Menu").click()
+        page.get_by_role("button", name="Menu").click()
         button(page, "Exact times").click()
         expect(card(page, "Timeline").locator("time")).to_have_text(exact_time)
         check_both_widths(page)

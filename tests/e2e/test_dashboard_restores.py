@@ -8,6 +8,7 @@ from playwright.sync_api import expect
 
 from lab.cluster import cluster, eventually
 from lab.dashboard import launch_browser
+from lab.volumes import volumes_directory
 from tests.e2e.test_dashboard_forms import check_both_widths, open_dashboard
 from tests.system.test_dashboard import button, card, check_page, visit
 
@@ -70,7 +71,7 @@ def test_removed_stack_is_restored_from_its_volume_and_the_replaced_data_comes_b
         eventually("it has a backup", lambda: agent.get(VOLUME)["last_backup"], WITHIN_S)
 
         def locate_rows() -> Path:
-            return Path(agent.get(VOLUME)["path"]) / "rows"
+            return volumes_directory(agent) / agent.get(VOLUME)["id"] / "data/rows"
 
         locate_rows().write_text("tuesday")
         agent.request("DELETE", "/v1/stacks/shop", timeout_s=WITHIN_S)

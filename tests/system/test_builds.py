@@ -228,7 +228,12 @@ def test_deploy_shows_the_build_and_the_push_on_a_terminal(project: Project) -> 
     command: list[str | Path] = ["env", "--chdir", project.folder, "TERM=xterm", "NO_COLOR=1", SWARMLET, "deploy"]
 
     with at_a_terminal(command, project.environment) as terminal:
-        for shown in ("web +building .*with podman", r"web +building \| ", "✔ web +built and pushed", "✔ web +1/1 healthy"):
+        for shown in (
+            "web +building .*with podman",
+            r"web +building \| ",
+            "✔ web +built and pushed",
+            "✔ web +1/1 healthy",
+        ):
             terminal.expect(shown, 120)
 
 

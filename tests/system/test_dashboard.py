@@ -297,7 +297,7 @@ def test_stack_viewer_is_offered_no_action_or_forbidden_page(lab: Cluster, brows
         page.get_by_role("link", name="shop.web", exact=True).click()
         expect(row(page, "shop.web.1")).to_be_visible()
 
-        button(page, "Menu").click()
+        page.get_by_role("button", name="Menu").click()
         expect(page.get_by_text(re.compile("^(Scale|Restart|Roll back|Terminal|Shell|Nodes|Audit)$"))).to_have_count(0)
         assert page.evaluate("() => document.documentElement.scrollWidth") == 390
         check_page(page)

@@ -47,6 +47,7 @@ async def create_dashboard_link(call: Call) -> DashboardLink:
         call.request.headers.get("Authorization"),
         caller.certificate,
         caller.user,
+        claimed_name=caller.claimed_name,
     )
     await call.request.app[AUTHENTICATOR].sessions.store(LINK_PREFIX + secret, call.principal.name, login)
     path = f"{DASHBOARD_ROOT}#login={secret}"

@@ -395,7 +395,10 @@ test("unknown changes of variables are not reported as none", () => {
   const describe = (view: object) => describePendingChanges(view as Parameters<typeof describePendingChanges>[0]);
   equal(describe({ is_known: true, changes: [] }), "");
   equal(describe({ is_known: false, changes: [] }), "Changes of the stored variables may not be deployed.");
-  equal(describe({ is_known: true, changes: [{ name: "A", action: "unset" }] }), "1 change is not deployed: A (removed).");
+  equal(
+    describe({ is_known: true, changes: [{ name: "A", action: "unset" }] }),
+    "1 change is not deployed: A (removed).",
+  );
 });
 
 test("an error names the visible control of its field, by its label", () => {
@@ -422,7 +425,14 @@ test("an attempt is undone until a later release runs or waits", () => {
 });
 
 test("an outage is one problem, with the nodes and services that it covers", () => {
-  const outage = { has_quorum: true, nodes: ["b"], down: ["shop.web"], degraded: [], blocked: [], problem: "b is down." };
+  const outage = {
+    has_quorum: true,
+    nodes: ["b"],
+    down: ["shop.web"],
+    degraded: [],
+    blocked: [],
+    problem: "b is down.",
+  };
   const findings = ["b", "shop.web", "blog.web"].map((subject) => ({ subject, verdict: "fails", affects: [] }));
   const nodes = [{ id: "1", name: "b", liveness: "dead" }] as NodeView[];
   const problems = listProblems(findings as unknown as FailureCauseView[], [outage.problem], [], nodes, [], outage);

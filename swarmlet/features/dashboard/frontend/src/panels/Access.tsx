@@ -10,7 +10,8 @@ export function Access({ stack }: { stack: string }) {
   const ingress = useApi("/v1/ingress").data;
   const variables = useApi(can("deploy", stack) && "/v1/stacks/{stack}/env", { stack }).data?.items ?? [];
   if (!services) return null;
-  const values = variables.map(({ name }) => [name, <StoredValue key={name} stack={stack} name={name} />]);
+  const generated = variables.filter(({ is_generated }) => is_generated);
+  const values = generated.map(({ name }) => [name, <StoredValue key={name} stack={stack} name={name} />]);
   const address = <Endpoints services={services} ingress={ingress} empty="No public address" />;
   return (
     <Card title="Access">

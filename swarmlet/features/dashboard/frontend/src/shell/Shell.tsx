@@ -76,13 +76,7 @@ function Sidebar({ user, current }: { user: string; current: string }) {
         </span>
       </a>
       <span class={`connection badge ${live ? "good" : "warn"}`}>{live ? "Live" : "Connecting"}</span>
-      <button
-        class="menu"
-        aria-label="Menu"
-        aria-expanded={isOpen}
-        aria-controls="sections"
-        onClick={() => setOpen(!isOpen)}
-      >
+      <button class="menu" aria-expanded={isOpen} aria-controls="sections" onClick={() => setOpen(!isOpen)}>
         <svg viewBox="0 0 24 24" aria-hidden="true">
           <path d={isOpen ? "m5 5 14 14M19 5 5 19" : "M3 6h18M3 12h18M3 18h18"} />
         </svg>
