@@ -12,6 +12,7 @@ from swarmlet.features.diagnosis.core.findings import find_root_causes
 from swarmlet.features.diagnosis.gathering.local_facts import collect_local_facts
 from swarmlet.features.nodes.views import find_nodes
 from swarmlet.features.stacks.commands.volumes import _format_replicas
+from swarmlet.features.stacks.routes.stacks import stack_view
 from swarmlet.features.volumes.commands.transfers import _has_snapshot
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.operations import build_failure, build_success
@@ -376,6 +377,8 @@ def test_a_stalled_backup_names_its_repository() -> None:
     assert volume_problems(snapshot, ADMIN)[0] == f"Backup {cause}. That holds up the backup of web. Check its server."
     backups = build_stack_view(snapshot, WEB, [])
     assert backups.progress == backups.problem == cause
+    stack = stack_view(snapshot, WEB)
+    assert (stack.state, stack.state_reason) == ("degraded", f"Its backup waits, since {cause}.")
 
 
 def test_a_stalled_restore_names_its_repository_and_the_server_s_words() -> None:
