@@ -124,8 +124,9 @@ class ApiPort:
             transport = connection.transport
             local_address = transport.get_extra_info("sockname") if transport else None
             # The Unix socket and forwarded requests have no such address.
-            is_tcp = isinstance(local_address, tuple)
-            if transport and is_tcp and local_address[0].removeprefix(IPV4_MAPPED) != self.address.host:
+            if transport is None or not isinstance(local_address, tuple):
+                continue
+            if local_address[0].removeprefix(IPV4_MAPPED) != self.address.host:
                 transport.abort()
 
 

@@ -36,9 +36,9 @@ def format_with_option(cause: str, remedy: Remedy) -> str:
 
 
 def format_option_step(remedy: Remedy) -> str:
-    """Return an instruction such as `pass --force`. It is empty if no option sets the remedy's field."""
+    """Return an instruction such as `pass --force`. It is empty if the remedy has a command, or no option."""
     option = OPTIONS.get(remedy.field)
-    if not option:
+    if not option or remedy.command:
         return ""
     if isinstance(remedy.value, str):
         return f"pass {option} {shlex.quote(remedy.value)}"

@@ -6,8 +6,9 @@ from contextlib import AsyncExitStack
 
 from typing_extensions import override
 
+from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import wait_for_event
-from swarmlet.agent.component import AgentComponent, Loop
+from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.access.browser_sessions import SESSIONS_FILE
 from swarmlet.api.access.forwarding import NETWORK

@@ -218,23 +218,24 @@ def _find_unclosed_quote(text: str, error: yaml.MarkedYAMLError, place: SourceLo
     A quoted text may have several lines, so the parser reads on to the next quote, or to the end of the file.
     """
     start = None
-    if error.context == "while scanning a quoted scalar":
-        start = error.context_mark
+    if error.context == "while scanning a quoted scalar" and error.context_mark:
+        start = _place(place.filename, error.context_mark.line, error.context_mark.column)
     lines = text.split("\n")
     with suppress(yaml.MarkedYAMLError):
         for token in yaml.scan(text, Loader=_Loader):
-            if token.start_mark.line >= place.line:
+            first, last = token.start_mark, token.end_mark
+            if first is None or last is None or first.line + 1 >= place.line:
                 break
             is_quoted = isinstance(token, yaml.ScalarToken) and token.style in ("'", '"')
-            if not is_quoted or token.start_mark.line == token.end_mark.line or token.end_mark.line >= len(lines):
+            if not is_quoted or first.line == last.line or last.line >= len(lines):
                 continue
-            if not _AFTER_VALUE.match(lines[token.end_mark.line], token.end_mark.column):
-                start = token.start_mark
+            if not _AFTER_VALUE.match(lines[last.line], last.column):
+                start = _place(place.filename, first.line, first.column)
                 break
     if start is None:
         return None
     message = "not valid YAML (this quote is never closed), write the closing quote"
-    return ComposeError(_place(place.filename, start.line, start.column), "", message)
+    return ComposeError(start, "", message)
 
 
 def _find_invisible_layout(text: str, place: SourceLocation) -> ComposeError | None:

@@ -79,7 +79,8 @@ def refuse_missing_choice(stack: str) -> GitFailed:
     """Return the error for previews whose user has not said whose secrets they get."""
     cause = f"previews would let everyone who can push a branch read the secrets of {stack}"
     text = f"give them another stack's with 'swarmlet git connect {stack} --preview-data STAGING', or allow it"
-    return GitFailed(cause, Remedy(text, "options.previews.shares_secrets", True))
+    command = f"swarmlet git connect {stack} --preview-secrets"  # the text is also stored, and shown without a request
+    return GitFailed(cause, Remedy(text, "options.previews.shares_secrets", True, command))
 
 
 def has_withdrawn_secrets(state: ClusterState, source: GitSource, preview: StackName) -> bool:
