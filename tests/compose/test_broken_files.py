@@ -210,7 +210,7 @@ BROKEN_FILES = [
     ("services:\n  web: {build: »'https://example.org/a.git'}\n", "is not a local directory, clone the repository"),
     ("services:\n  web:\n»\timage: x\n", "write spaces for tabs"),
     ("services:\n  web: {image: $»{NAME:-x}}\n", "write quotes around values with {"),
-    ("services:\n  web:\n    image: 'x\n»", "not valid YAML"),
+    ("services:\n  web:\n    image: »'x\n", "this quote is never closed"),
     ("services:\n  web: »*nothing\n", "alias *nothing has no finished anchor before it"),
     ("services: &all\n  web: »*all\n", "alias *all has no finished anchor before it"),
     ("services:\n  web:\n    <<: [»1]\n", "only mappings can be merged, this is a whole number"),
