@@ -223,7 +223,8 @@ def _find_unclosed_quote(text: str, error: yaml.MarkedYAMLError, place: SourceLo
     lines = text.split("\n")
     with suppress(yaml.MarkedYAMLError):
         for token in yaml.scan(text, Loader=_Loader):
-            first, last = token.start_mark, token.end_mark
+            first = token.start_mark
+            last = token.end_mark
             if first is None or last is None or first.line + 1 >= place.line:
                 break
             is_quoted = isinstance(token, yaml.ScalarToken) and token.style in ("'", '"')

@@ -22,6 +22,7 @@ class GitFailed(ErrorWithStatus):
     status = 422
     title = "Unprocessable Entity"
 
+    # Optional: no field of a request removes most causes.
     def __init__(self, cause: str, remedy: Remedy | None = None) -> None:
         super().__init__(cause)
         self.attached_remedy = remedy
