@@ -197,9 +197,10 @@ def test_promote_shows_the_window_of_lost_writes_and_status_reports_it(shell: Sh
     eventually("the failover is refused", lambda: shell.volumes()["shop_data"]["operation"]["step"] == "failed", 90)
 
     refused = shell.text("volume promote shop_data", status=1)
-    assert "fails over from node3 to node1. Its writes since" in refused and "pass --force" in refused
+    assert "fails over from node3 to node1. Every write that the ingress has acknowledged is safe." in refused
+    assert "Other writes since" in refused and "pass --force" in refused
     shell.run("volume promote shop_data --yes --force")
-    assert "failed over from node3 and lost up to" in shell.text("status")
+    assert "failed over from node3 with every write that the ingress had acknowledged" in shell.text("status")
     assert rows_in(shell.run("volume export shop_data -").stdout) == (ROWS, OWNER)
 
 
