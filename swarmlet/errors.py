@@ -40,7 +40,7 @@ class SwarmletError(Exception):
 
     is_usage_error = False
     """True for a mistake in how the program was started. The command then exits with 2 instead of 1."""
-    # Set later: most errors have their next step in their message, and `with_remedy` serves any subclass.
+    # Optional: most errors have their next step in their message, and `with_remedy` serves any subclass.
     attached_remedy: Remedy | None = None
 
     @property
