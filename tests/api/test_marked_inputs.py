@@ -31,6 +31,8 @@ UNMARKED_IN_REQUESTS = {
     "the marker is in base64": "SecretCreation.value SecretRotation.value",
     "it is stored only with a restore point, in a field that is declared encrypted": "RestoreRequest.at_words",
     "it becomes `DeployRequest.accepted_risks`": "UpdateRequest.accepted_risks",
+    "it becomes the `DeployRequest` field of its name": "PromotionRequest.accepted_risks PromotionRequest.check",
+    "it becomes `CloneRequest.sanitizer`": "RefreshRequest.sanitizer",
     "the test of a Git deploy sets it": "PreviewChanges",
     "it must be an existing object's name, id, digest or value": (
         "ApprovalRequest ForkApprovalRequest "
@@ -38,6 +40,7 @@ UNMARKED_IN_REQUESTS = {
         "BackupTestRequest DatabaseImportRequest DeployRequest.built DeployRequest.commit DeployRequest.digests "
         "DeploymentIntent.commit StackRollbackRequest InstallRequest.commit InstallRequest.template Template.commit "
         "DeployRequest.edits ImagePullRequest ReleaseRequest ScanRequest ServiceSelection TaintRemoval UpgradeRequest "
+        "PromotionRequest.source RefreshRequest.id RefreshRequest.source "
         "RebootRequest CheckRequest UpdateRequest.services UpdateRequest.to "
         "RestoreRequest.repository RestoreRequest.id VariablesChange.expected VolumeCreateRequest.node "
         "VolumeLockRequest.expected VolumeNodeRequest VolumeRestoreRequest VotersRequest"

@@ -8,9 +8,9 @@ Everything follows from committed state and from the nodes' reports, so a new le
 from collections.abc import Iterator
 
 from swarmlet.features.clones.lifecycle import describe_clone_progress
+from swarmlet.features.deployments.core.refreshes import advance_clone
 from swarmlet.features.deployments.probation import response
 from swarmlet.features.deployments.probation.verdicts import begin_probation
-from swarmlet.features.deployments.refresh.planning import advance_clone
 from swarmlet.features.deployments.stages import awaited_data, overlap
 from swarmlet.features.deployments.stages.conversions import advance_conversion, fail_conversion
 from swarmlet.features.deployments.stages.restore import advance_restore, fail_restore

@@ -9,8 +9,8 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.databases.interface import Absent
 from swarmlet.features.databases.table import ENGINES
 from swarmlet.features.deployments.background import Background
+from swarmlet.features.deployments.core import refreshes
 from swarmlet.features.deployments.core.log import LineKind
-from swarmlet.features.deployments.refresh import planning
 from swarmlet.features.deployments.refresh.logins import index_servers, require_ready_task, transfer_logins
 from swarmlet.features.deployments.stages.overlap import may_still_write
 from swarmlet.features.volumes.core.requests import build_snapshot_set
@@ -68,7 +68,7 @@ class Refresher:
         except TimeoutError:
             raise RefreshFailed("the tasks of its clone did not stop") from None
         snapshot = await self._take_snapshot()
-        await self._background.commit(lambda _state, stored: planning.build_copying(self._inputs, stored, snapshot))
+        await self._background.commit(lambda _state, stored: refreshes.build_copying(self._inputs, stored, snapshot))
 
     @property
     def _state(self) -> ClusterState:
@@ -116,7 +116,7 @@ class Refresher:
         ids = list[str]()
 
         def build(state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
-            copies = planning.match_volumes(state, stored.value).values()
+            copies = refreshes.match_volumes(state, stored.value).values()
             started = build_snapshot_set(self._inputs, [copy.name for copy in copies], name)
             ids[:] = [snapshot.operation.id for snapshot in started]
             return merge_all(snapshot.transaction for snapshot in started)

@@ -12,9 +12,9 @@ from swarmlet.api.routes import Routes
 from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.deployments import endpoints
+from swarmlet.features.deployments.core import refreshes
 from swarmlet.features.deployments.earlier_data import describe_earlier_data
 from swarmlet.features.deployments.endpoints import RefreshReply, RefreshRequest
-from swarmlet.features.deployments.refresh import planning
 from swarmlet.features.deployments.refresh.logins import index_servers
 from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
 from swarmlet.features.deployments.undo import restores
@@ -83,7 +83,7 @@ def _decide(
         first = create_deployment(state, clone, call.principal.name, inputs.now)
         earlier = describe_earlier_data(inputs, point, restores.require_deployment_of(point).services, first)
         copied = [volume for volume in copied if volume.name in point.volumes]
-    plan = planning.plan_refresh(state, stack, copied, index_servers(state, call.agent.vault, stack))
+    plan = refreshes.plan_refresh(state, stack, copied, index_servers(state, call.agent.vault, stack))
 
     record = RestoreRecord(
         stack=source,
@@ -94,8 +94,8 @@ def _decide(
         volumes=tuple(volume.name for volume in plan.volumes),
         clone=clone,
     )
-    deployment = planning.describe_refresh(inputs, stack, call.principal.name, record)
-    request = CloneRequest(name=clone, ttl_s=planning.CLONE_TTL_S, has_routes=False, sanitizer=call.body.sanitizer)
+    deployment = refreshes.describe_refresh(inputs, stack, call.principal.name, record)
+    request = CloneRequest(name=clone, ttl_s=refreshes.CLONE_TTL_S, has_routes=False, sanitizer=call.body.sanitizer)
     cloning = CloneBuilder(call.agent, key, call.principal, source, request).build(snapshot, earlier=earlier)
     data = f"the data of {source} as of {format_time(record.taken_at, 'second')}"
     reply = RefreshReply(
@@ -109,7 +109,7 @@ def _decide(
         data_at=record.taken_at,
     )
     call.declare_losses(reply.lost)
-    return Decision(reply, cloning.merge(planning.build_start(state, deployment)))
+    return Decision(reply, cloning.merge(refreshes.build_start(state, deployment)))
 
 
 def _choose_point(inputs: ReconcileInput, source: StackName, request: RefreshRequest) -> RestorePoint | None:
