@@ -189,6 +189,7 @@ def test_failed_sanitizer_leaves_staging_as_it_is(reader: Operator) -> None:
 def test_staging_gets_sanitized_data_and_keeps_its_password(reader: Operator) -> None:
     output = reader.follow("--into staging")
 
+    assert "migrate: starting" in reader.type("swarmlet history staging --follow")
     assert output.count("@example.org") == len(reader.confirmed) + 1 and "@example.com" not in output
     assert reader.list_lost_orders() == set()
     search = "grep -rlE 'ada@example.com|buyer[0-9]+@example.com' /var/lib/postgresql/data || true"

@@ -25,6 +25,7 @@ from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, VolumeId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.secrets import Ciphertext, DataKeyId
+from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.spec import DependencyCondition, Mount, ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import CopyReport, CopyRole, OperationKind, OperationStep, SnapshotInfo, VolumeOptions
@@ -327,6 +328,27 @@ def test_restore_runs_the_code_of_that_time_without_its_migration(
     assert (cluster.outcomes()[-1], cluster.epochs()) == (("healthy", 1), {DATA: 2, DB: 2})
     new_images = {stored.value.template.image for id_, stored in cluster.state.tasks.items() if id_ not in known_tasks}
     assert cluster.images() == new_images == {"app:1", "postgres:17"}
+
+
+@pytest.mark.parametrize("job", [None, JobPolicy()], ids=["an init service", "a job"])
+def test_unchanged_migration_runs_again_on_data_that_may_lack_it(job: JobPolicy | None) -> None:
+    cluster = RestoringCluster.of("n1")
+    migration, *others = release("1")
+    cluster.ship(migration.model_copy(update={"job": job}), *others)
+    plan = cluster.plan(Selector(id=f"point-{cluster.take_point()}"))
+    # As for a snapshot of unknown code, or for the data of another stack.
+    plan = plan._replace(deployment=plan.deployment.model_copy(update={"completed": ()}))
+
+    def list_runs() -> set[tuple[str, int]]:
+        tasks = cluster.state.tasks_of(ServiceId(f"{STACK}.migrate"))
+        return {(stored.value.id, stored.value.resumptions) for stored in tasks}
+
+    earlier_runs = list_runs()
+    assert cluster.commit(build_restore_start(cluster.inputs, plan))
+    cluster.await_outcome()
+
+    assert cluster.outcomes()[-1] == ("healthy", 1)
+    assert len(list_runs() - earlier_runs) == 1
 
 
 def test_replaced_data_can_be_restored_with_its_own_code(cluster: RestoringCluster) -> None:

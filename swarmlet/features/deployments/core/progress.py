@@ -102,7 +102,7 @@ def describe_volume_work(inputs: ReconcileInput, deployment: Deployment) -> str:
     if deployment.status is DeploymentStatus.SNAPSHOTTING and quiescence.is_any_client_stopping(inputs, deployment):
         return "waiting for the old tasks to stop"
     running = [operation for operation in _find_operations(inputs.state, deployment) if not operation.is_finished]
-    return "; ".join(describe_progress(inputs, operation) for operation in running) or "finishing"
+    return "; ".join(dict.fromkeys(describe_progress(inputs, operation) for operation in running)) or "finishing"
 
 
 def may_run_trial(state: ClusterState, deployment: Deployment) -> bool:

@@ -8,7 +8,7 @@
   an image: an older one can destroy those files.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from math import inf
 
 from msgspec import Struct
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import ServiceId, StackName, service_id
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import DesiredTaskState, Service
 from swarmlet.model.observed import ObservedState, Phase, TaskStatus
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.rehearsals import DataChange
@@ -218,6 +218,8 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
         operations=(),
     )
     steps = [guards, build_service_writes(state, stack, new_services), *rollout_starts]
+    if is_restore:
+        steps += _forget_completions(state, new_services.values(), now)
     steps.append(lifecycle.build_activation(state, activated, now))
     # An automatic rollback leaves waiting deployments alone, since one of them may be the fix.
     if not is_automatic:
@@ -225,6 +227,24 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
     transaction = merge_all(steps)
     target = f"deployment {deployment.rollback_to}" if deployment.rollback_to else "a saved deployment"
     return replace(transaction, reason=f"{stack} back to {target}: {why}"[:REASON_CHARS_MAX])
+
+
+def _forget_completions(state: ClusterState, services: Iterable[Service], now: float) -> Iterator[Transaction]:
+    """Yield the writes that make unchanged run-once services run again, if the restored data may lack their effects."""
+    for service in services:
+        if service.is_skipped:
+            continue
+        if service.spec.job is not None:
+            job = state.jobs.get(service.id)
+            if job is not None and job.value.deployed == service.revision:
+                yield job.build_update(deployed=NO_REVISION)
+            continue
+        # A higher `incarnation` does not stop a task that has completed.
+        for stored in state.tasks_of(service.id):
+            task = stored.value
+            may_complete = task.final_exit_code == 0 or is_init_service(service.spec)
+            if may_complete and task.desired is DesiredTaskState.RUN and task.revision == service.revision:
+                yield stored.build_update(desired=DesiredTaskState.STOP, stop_reason="data restored", stopped_at=now)
 
 
 def _build_service(id_: ServiceId, spec: ServiceSpec, old_service: Service | None, deployment: Deployment) -> Service:
