@@ -22,6 +22,7 @@ MAIN_BENCHMARKS = (
     "syncs",
     "volumes",
     "confirm",
+    "confirm-soak",
     "undo",
     "adopt",
     "rehearsal",
