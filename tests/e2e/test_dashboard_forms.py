@@ -50,8 +50,10 @@ def open_dashboard(
     """Yield a logged-in tab, and check that its only console errors are requests refused with these statuses."""
     with open_page(browser, **options) as (page, errors):
         log_in(page, f"http://{lab.hosts[0].address}:8420/ui/", token)
-        yield page
-        print(page.url, page.locator("body").inner_text())  # noqa: T201 (pytest shows it after a failure)
+        try:
+            yield page
+        finally:
+            print(page.url, page.locator("body").inner_text())  # noqa: T201 (pytest shows it after a failure)
         assert [error for error in errors if not re.search(f"status of ({refusals})", error)] == []
 
 
@@ -283,7 +285,7 @@ def test_receiver_is_told_of_resolved_alerts(page: Page, lab: Cluster) -> None:
 
 
 def test_error_is_shown_at_the_control_that_removes_it(lab: Cluster, browser: Browser, tmp_path: Path) -> None:
-    raw_text = re.compile(r"--[a-z]|should match pattern|address\.|options\.")
+    raw_text = re.compile(r"--[a-z]|should match pattern|\b(address|options)[.:]")
     with open_dashboard(lab, browser, lab.token, "400|409|422") as page, closing(StandInForge(tmp_path)) as forge:
         dialog = page.get_by_role("dialog")
         visit(page, "alerts")

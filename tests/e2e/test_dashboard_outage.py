@@ -20,7 +20,7 @@ MISSED_WITHIN_MS = 240_000
 def test_pages_name_what_is_down_and_remember_it() -> None:
     with cluster(3, "process") as lab, launch_browser() as browser:
         lab.start(timeout_s=90)
-        survivor, second, third = lab.agents
+        second, third = lab.agents[1:]
         pinned = f"deploy: {{placement: {{constraints: ['node.hostname == {second.name}']}}}}"
         deploy_healthy(lab, "shop", compose(settings=pinned))
         deploy_healthy(lab, "cron", f"services: {{report: {{{COMMON}, command: ['true'], {EVERY_MINUTE}}}}}")

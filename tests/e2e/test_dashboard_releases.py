@@ -143,21 +143,23 @@ def test_held_deployment_is_named_before_it_is_replaced(page: Page, lab: Cluster
     wait_for(lab, "mail", 3, "held")
 
 
-def test_held_commit_is_named_before_its_branch_is_deployed_again(page: Page, lab: Cluster, tmp_path: Path) -> None:
+def test_waiting_commit_is_named_before_its_branch_is_deployed_again(page: Page, lab: Cluster, tmp_path: Path) -> None:
     agent = lab.agents[0]
     with closing(StandInForge(tmp_path)) as forge:
         checkout = forge.check_out(tmp_path / "checkout")
         checkout.push({"compose.yaml": compose()})
-        agent.request("PUT", "/v1/stacks/site/git", {"options": {"url": forge.url}, "token": TOKEN}, WITHIN_S)
+        options = {"url": forge.url, "rehearses": True, "check": ["web", "sleep", "600"]}
+        agent.request("PUT", "/v1/stacks/site/git", {"options": options, "token": TOKEN}, WITHIN_S)
         wait_for(lab, "site", 1, "healthy")
-        checkout.push({"compose.yaml": compose().replace("{web:", "{renamed:")})
+        checkout.push({"compose.yaml": compose("echo new; exec counter")})
         agent.request("POST", "/v1/stacks/site/git/resume", {})
-        wait_for(lab, "site", 2, "held")
+        wait_for(lab, "site", 2, "rehearsing")
         visit(page, "stacks/site")
 
         button(page, "Redeploy").click()
 
-        expect(page.get_by_role("dialog")).to_contain_text("Deployment 2, requested by Git, is held.")
+        expect(page.get_by_role("dialog")).to_contain_text("Deployment 2, requested by Git, is rehearsing.")
+        agent.request("POST", "/v1/stacks/site/deployments/2/cancel", {})
         agent.request("DELETE", "/v1/stacks/site/git?force=1")
 
 
@@ -261,6 +263,9 @@ def test_error_in_a_file_is_located_once(lab: Cluster, browser: Browser) -> None
 
         expect(page.get_by_role("alert")).to_contain_text("compose.yaml, line 4: ")
         assert page.get_by_role("alert").inner_text().count("compose.yaml") == 1
+
+        show_plan(page, "typo", 'services:\n  web:\n    image: "shop\n    restart: always\n    user: "ada"\n')
+        expect(page.get_by_role("alert")).to_contain_text("compose.yaml, line 3: ")
 
 
 def test_typed_value_is_stored_without_a_final_line_break_and_can_be_shown_and_copied(

@@ -8,7 +8,8 @@ from playwright.sync_api import expect
 
 from lab.cluster import cluster, eventually
 from lab.dashboard import launch_browser
-from lab.volumes import volumes_directory
+from lab.volumes import read_marker, volumes_directory
+from swarmlet.features.volumes.storage.marker import TreeKind
 from tests.e2e.test_dashboard_forms import check_both_widths, open_dashboard
 from tests.system.test_dashboard import button, card, check_page, visit
 
@@ -71,7 +72,9 @@ def test_removed_stack_is_restored_from_its_volume_and_the_replaced_data_comes_b
         eventually("it has a backup", lambda: agent.get(VOLUME)["last_backup"], WITHIN_S)
 
         def locate_rows() -> Path:
-            return volumes_directory(agent) / agent.get(VOLUME)["id"] / "data/rows"
+            volume_id = agent.get(VOLUME)["id"]
+            (live,) = (tree for tree in read_marker(agent, volume_id)["trees"] if tree["kind"] == TreeKind.DATA)
+            return volumes_directory(agent) / str(volume_id) / str(live["directory"]) / "data/rows"
 
         locate_rows().write_text("tuesday")
         agent.request("DELETE", "/v1/stacks/shop", timeout_s=WITHIN_S)

@@ -37,7 +37,11 @@ def browser() -> Iterator[Browser]:
 def page(lab: Cluster, browser: Browser) -> Iterator[Page]:
     with open_dashboard(lab, browser, lab.token) as page:
         yield page
-    lab.remove_stacks()
+    agent = lab.agents[0]
+    for stack in agent.get("/v1/stacks")["items"]:
+        if not stack["parent"]:  # a rehearsal's clone goes with its parent
+            agent.request("DELETE", f"/v1/stacks/{stack['name']}?force=1", timeout_s=WITHIN_S)
+    eventually("no stack is left", lambda: not agent.get("/v1/stacks")["items"], WITHIN_S)
 
 
 def test_many_replicas_and_a_rehearsal_are_no_problem(page: Page, lab: Cluster) -> None:
@@ -49,7 +53,10 @@ def test_many_replicas_and_a_rehearsal_are_no_problem(page: Page, lab: Cluster) 
 
     page.reload()
 
-    expect(page.get_by_text("No problems found.")).to_be_visible()
+    # Processes have no data plane and no addresses, whose evidence the diagnosis misses.
+    verdict = page.get_by_text(re.compile("^(No problems found|The diagnosis is incomplete)"))
+    expect(verdict).to_be_visible()
+    expect(verdict).not_to_contain_text(re.compile("examined|specify a task"))
     expect(page.locator(".tile")).to_contain_text(["1 of 1", "7 of 7", "1 of 1"])
     check_both_widths(page)
     agent.request("POST", "/v1/stacks/shop/deployments/2/cancel", {})
@@ -57,7 +64,7 @@ def test_many_replicas_and_a_rehearsal_are_no_problem(page: Page, lab: Cluster) 
 
 def test_diagnosis_quotes_the_last_line_and_a_failed_job_is_red(page: Page, lab: Cluster) -> None:
     script = "for n in $$(seq 30); do echo line $$n; done; echo the very last line; exit 1"
-    job = "deploy: {mode: replicated-job}, x-swarmlet: {job: {schedule: '@yearly', retries: 0}}"
+    job = "deploy: {mode: replicated-job}, restart: 'no', x-swarmlet: {job: {schedule: '@yearly'}}"
     lab.deploy("blog", compose(script, "deploy: {update_config: {failure_action: continue}}"))
     lab.deploy("cron", f"services: {{report: {{{COMMON}, command: ['false'], {job}}}}}")
     lab.agents[0].request("POST", "/v1/jobs/cron.report/runs", {})
@@ -99,7 +106,7 @@ def test_events_name_each_change_and_its_author(page: Page, lab: Cluster) -> Non
 
     visit(page, "events?stack=mail")
 
-    for text in ("scaled", "restarted", "COLOUR"):
+    for text in ("scaled", "rolling restart", "COLOUR"):
         expect(page.locator(".event", has_text=text).first).to_contain_text("token-file")
     expect(page.locator(".feed")).to_contain_text("unix:")
     expect(page.locator(".feed")).not_to_contain_text(re.compile(r"unix:\d"))

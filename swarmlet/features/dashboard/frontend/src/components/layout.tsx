@@ -89,12 +89,19 @@ export function Facts({ facts }: { facts: Record<string, Children> }) {
   );
 }
 
+interface NoticeProps {
+  text?: string | (string | undefined)[];
+  tone?: Tone;
+  /** It describes a state instead of a failed request, so a screen reader does not interrupt for it. */
+  isState?: boolean;
+}
+
 /** Show the messages that are not empty, if there are any. */
-export function Notice({ text, tone = "warn" }: { text?: string | (string | undefined)[]; tone?: Tone }) {
+export function Notice({ text, tone = "warn", isState }: NoticeProps) {
   const lines = [...new Set([text].flat())].filter(Boolean);
   if (!lines.length) return null;
   return (
-    <div class={`notice ${tone}`} role={tone === "bad" ? "alert" : undefined}>
+    <div class={`notice ${tone}`} role={tone === "bad" && !isState ? "alert" : undefined}>
       {lines.map((line) => (
         <p>{line}</p>
       ))}

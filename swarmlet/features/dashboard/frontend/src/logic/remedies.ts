@@ -18,13 +18,18 @@ export function findBlame(
   isVisible: (index: number) => boolean,
   problem?: Problem,
 ): Blame | undefined {
-  const blamedPath = problem?.field || problem?.remedy?.field;
-  if (!blamedPath) return undefined;
-  // An item of a list, such as `options.files.0`, belongs to the list's control.
-  const indexes = fields.flatMap(({ path }, index) => (`${blamedPath}.`.startsWith(`${path}.`) ? [index] : []));
-  const index = indexes.find(isVisible) ?? indexes[0];
-  if (index === undefined) return undefined;
-  if (!problem.field) return { index, remark: formatSentence(problem.remedy!.text), message: problem.detail };
-  const reason = [problem.cause, problem.remedy?.text].filter(Boolean).join(": ");
-  return { index, remark: formatSentence(reason), message: `${fields[index]!.label}: ${reason}` };
+  function locate(blamedPath?: string | null): number | undefined {
+    // An item of a list, such as `options.files.0`, belongs to the list's control.
+    const indexes = fields.flatMap(({ path }, index) => (path && `${blamedPath}.`.startsWith(`${path}.`) ? [index] : []));
+    return indexes.find(isVisible) ?? indexes[0];
+  }
+  if (!problem) return undefined;
+  const { cause, remedy, field, detail } = problem;
+  const reason = [cause, remedy?.text].filter(Boolean).join(": ");
+  const invalidIndex = locate(field);
+  const remedyIndex = locate(remedy?.field);
+  if (remedyIndex !== undefined && remedyIndex !== invalidIndex)
+    return { index: remedyIndex, remark: formatSentence(remedy!.text), message: field ? reason : detail };
+  if (invalidIndex === undefined) return undefined;
+  return { index: invalidIndex, remark: formatSentence(reason), message: `${fields[invalidIndex]!.label}: ${reason}` };
 }

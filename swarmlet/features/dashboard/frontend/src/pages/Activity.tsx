@@ -74,7 +74,7 @@ export function AuditPage() {
                     cell: (record) => <time>{formatDate(record.at)}</time>,
                   },
                   { title: "User", value: (record) => record.who || "anonymous" },
-                  { title: "Action", value: (record) => record.action },
+                  { title: "Method", value: (record) => record.action },
                   {
                     title: "Target",
                     value: (record) => record.target,

@@ -63,13 +63,13 @@ function certificateHealth({ valid_until, problem, is_trusted }: CertificateView
 }
 
 function Certificates() {
-  const contact = useApi(can("administer") && "/v1/settings").data?.items.find(
-    ({ key }) => key === "ingress.acme.email",
-  );
+  const settings = useApi(can("administer") && "/v1/settings").data?.items ?? [];
+  const contact = settings.find(({ key }) => key === "ingress.acme.email");
+  const hasOwnCa = settings.some(({ key, is_set }) => key === "ingress.acme.directory" && is_set);
   const certificates = useApi("/v1/certificates");
   const items = certificates.data?.items ?? [];
   const hasOnlyPrivateNames = items.length > 0 && !items.some(({ is_public }) => is_public);
-  const obstacle = hasOnlyPrivateNames && "Let's Encrypt certifies only public domain names, and no route has one.";
+  const obstacle = hasOnlyPrivateNames && !hasOwnCa && "Let's Encrypt certifies only public domain names, and no route has one.";
   const email = contact?.is_set && contact.value.replaceAll('"', "");
   const actions = email ? (
     <>

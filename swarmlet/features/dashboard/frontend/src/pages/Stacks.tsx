@@ -191,12 +191,12 @@ function StackCard({
           <Badge state={deployment.status} />
         </div>
       ))}
-      <Notice tone={toneOf(state)} text={stack?.state_reason} />
+      <Notice tone={toneOf(state)} text={stack?.state_reason} isState />
       <Notice text={stack?.problem || unsettled.map((deployment) => deployment.problem)} />
       <Bar share={sum("ready") / sum("desired")} tone={toneOf(state)} />
       <p class="muted">
-        {stack &&
-          `${formatCount(stack.services.length, "service")} · ${sum("ready")} of ${formatCount(sum("desired"), "task")} ready`}
+        {stack && formatCount(stack.services.length, "service")}
+        {sum("desired") > 0 && ` · ${sum("ready")} of ${formatCount(sum("desired"), "task")} ready`}
       </p>
       <small>
         {stack && (
@@ -316,7 +316,7 @@ function Notices({ stack, follow, clone }: Props) {
     <>
       <Notice tone="bad" text={clone?.error} />
       <Notice tone="busy" text={clone?.progress} />
-      {stack && <Notice tone={toneOf(stack.state)} text={stack.state_reason} />}
+      {stack && <Notice tone={toneOf(stack.state)} text={stack.state_reason} isState />}
       <Notice text={[stack?.problem, ...problems, ...(clone?.warnings ?? []), ...(follow?.remarks ?? [])]} />
       {stack && <PendingVariables stack={stack.name} follow={follow} />}
     </>

@@ -109,7 +109,7 @@ function Backups({ stack }: { stack: string }) {
         </>
       }
     >
-      <Notice tone="bad" text={view?.progress && `The work on its backups is held up: ${view.progress}.`} />
+      <Notice tone="bad" isState text={view?.progress && `The work on its backups is held up: ${view.progress}.`} />
       <Loaded from={resource}>
         {() => (
           <Table<BackupSetView>
