@@ -70,6 +70,8 @@ def test_removed_stack_is_restored_from_its_volume_and_the_replaced_data_comes_b
         agent.cli("volume", "import", "shop_data", str(source))
         lab.deploy("shop", COMPOSE)
         eventually("it has a backup", lambda: agent.get(VOLUME)["last_backup"], WITHIN_S)
+        backups = "/v1/stack-backups/shop"
+        eventually("its deployment is saved", lambda: agent.get(backups)["cluster_state"] == "saved", WITHIN_S)
 
         def locate_rows() -> Path:
             volume_id = agent.get(VOLUME)["id"]

@@ -9,7 +9,7 @@ import { Input } from "../components/Input";
 import { Loaded, Notice } from "../components/layout";
 import { addForce, areSameLosses } from "../logic/losses";
 import { findBlame } from "../logic/remedies";
-import { can, readOnlyReason } from "../state/cluster";
+import { can, changeCount, readOnlyReason } from "../state/cluster";
 import type { Resource } from "../state/resource";
 import type { Action } from "./action";
 import { fetchLosses, findRefusedLosses, Losses } from "./Losses";
@@ -20,8 +20,6 @@ const TOAST_MS = 6000;
 const TYPING_PAUSE_MS = 300;
 const pending = signal<Action | null>(null);
 export const toast = signal("");
-/** How many changes this tab has made. Data that is not watched is out of date after one. */
-export const changeCount = signal(0);
 
 export function ActionButton({ action, primary }: { action: Action; primary?: boolean }) {
   if (!can(action.permission, action.stack)) return null;

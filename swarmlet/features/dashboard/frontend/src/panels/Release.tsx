@@ -73,7 +73,9 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
   const [check, setCheck] = useState("");
   const number = findRehearsal(stack, draft);
   const setNumber = (next: number) => setRehearsal(stack, draft, next);
-  const rehearsed = useApi(number > 0 && "/v1/stacks/{stack}/deployments/{number}", { stack, number }).data;
+  const record = useApi(number > 0 && "/v1/stacks/{stack}/deployments/{number}", { stack, number });
+  const rehearsed = record.data;
+  const hasLeftHistory = record.status === 404;
 
   // The cluster remembers the verdict, so the plan has other risks once the rehearsal has ended.
   const [replannedNumber, setReplannedNumber] = useState(0);
@@ -129,7 +131,7 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
 
   const removed = plan.services.filter((service) => service.action === "remove").length;
   const isRisky = verdicts.length > 0 || (!!rehearsed && advisesAgainst(rehearsed));
-  const isRehearsing = rehearseOnly.isBusy || (number > 0 && replannedNumber !== number);
+  const isRehearsing = rehearseOnly.isBusy || (number > 0 && !hasLeftHistory && replannedNumber !== number);
   const isBlocked = deploy.isBusy || rehearseFirst.isBusy || isRehearsing || !!readOnlyReason.value;
   const verb = isRisky ? "Deploy anyway" : "Deploy";
   const label = removed ? `${verb} and remove ${formatCount(removed, "service")}` : verb;

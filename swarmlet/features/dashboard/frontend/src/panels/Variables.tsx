@@ -1,5 +1,5 @@
 /** A stack's stored variables, secrets and configs. A value is fetched only on request. */
-import { ActionButton, changeCount } from "../actions/ActionDialog";
+import { ActionButton } from "../actions/ActionDialog";
 import { addVariable, changeVariable, createSecret, pasteVariables, rotateSecret } from "../actions/stacks";
 import type { SecretKind, SecretView, VariableView } from "../api/schema";
 import { Card, Loaded } from "../components/layout";
@@ -9,7 +9,7 @@ import { Badge, Links } from "../components/values";
 import { stackOf } from "../logic/format";
 import { matchesStack } from "../logic/permissions";
 import { pageUrl } from "../logic/urls";
-import { can } from "../state/cluster";
+import { can, changeCount } from "../state/cluster";
 import { useApi } from "../state/resource";
 
 export function Variables({ stack, followsGit }: { stack: string; followsGit: boolean }) {

@@ -13,6 +13,9 @@ effect(() => {
   return session.value.state === "authenticated" ? watchInto("/v1/status", status) : undefined;
 });
 
+/** How many changes this tab's dialogs have made. Data that is not watched is out of date after one. */
+export const changeCount = signal(0);
+
 /** Why no change can be made now. Empty if changes are possible. */
 export const readOnlyReason = computed(() => {
   const { staleSince } = connection.value;

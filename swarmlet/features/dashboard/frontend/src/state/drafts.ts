@@ -2,6 +2,7 @@
 import { computed, effect, signal } from "@preact/signals";
 import type { DeployRequest, SourceView } from "../api/schema";
 import { session } from "../api/session";
+import { changeCount } from "./cluster";
 
 export interface Draft {
   /** What a deploy requires to be unchanged: the edited source, or else the stack's current deployment. */
@@ -16,21 +17,24 @@ export interface Draft {
 export const drafts = signal<Record<string, Draft | undefined>>({});
 
 /** The last rehearsal that this tab has started for each stack, so that its report survives a visit to its log. */
-const rehearsals = signal<Record<string, { request: string; number: number } | undefined>>({});
+const rehearsals = signal<Record<string, { input: string; number: number } | undefined>>({});
 
 export function setDraft(stack: string, draft?: Draft): void {
   drafts.value = { ...drafts.value, [stack]: draft };
   if (!draft) rehearsals.value = { ...rehearsals.value, [stack]: undefined };
 }
 
+/** A dialog may have changed a variable, which an earlier rehearsal has not tried. */
+const identifyInput = (draft: Draft) => JSON.stringify([buildRequest(draft), changeCount.value]);
+
 export function setRehearsal(stack: string, draft: Draft, number: number): void {
-  rehearsals.value = { ...rehearsals.value, [stack]: { request: JSON.stringify(buildRequest(draft)), number } };
+  rehearsals.value = { ...rehearsals.value, [stack]: { input: identifyInput(draft), number } };
 }
 
 /** Return the number of the deployment that has rehearsed exactly these files, or 0. */
 export function findRehearsal(stack: string, draft: Draft): number {
   const rehearsal = rehearsals.value[stack];
-  return rehearsal?.request === JSON.stringify(buildRequest(draft)) ? rehearsal.number : 0;
+  return rehearsal?.input === identifyInput(draft) ? rehearsal.number : 0;
 }
 
 export const isEdited = (draft?: Draft) => !!draft && JSON.stringify(draft.files) !== JSON.stringify(draft.original);
