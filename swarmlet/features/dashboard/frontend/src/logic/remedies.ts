@@ -20,7 +20,9 @@ export function findBlame(
 ): Blame | undefined {
   function locate(blamedPath?: string | null): number | undefined {
     // An item of a list, such as `options.files.0`, belongs to the list's control.
-    const indexes = fields.flatMap(({ path }, index) => (path && `${blamedPath}.`.startsWith(`${path}.`) ? [index] : []));
+    const indexes = fields.flatMap(({ path }, index) =>
+      path && `${blamedPath}.`.startsWith(`${path}.`) ? [index] : [],
+    );
     return indexes.find(isVisible) ?? indexes[0];
   }
   if (!problem) return undefined;

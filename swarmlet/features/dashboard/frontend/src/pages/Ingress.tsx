@@ -69,7 +69,8 @@ function Certificates() {
   const certificates = useApi("/v1/certificates");
   const items = certificates.data?.items ?? [];
   const hasOnlyPrivateNames = items.length > 0 && !items.some(({ is_public }) => is_public);
-  const obstacle = hasOnlyPrivateNames && !hasOwnCa && "Let's Encrypt certifies only public domain names, and no route has one.";
+  const obstacle =
+    hasOnlyPrivateNames && !hasOwnCa && "Let's Encrypt certifies only public domain names, and no route has one.";
   const email = contact?.is_set && contact.value.replaceAll('"', "");
   const actions = email ? (
     <>
