@@ -81,7 +81,8 @@ AREAS = {
     "stack_backups volume_backups volume_recovery",
     "clones": "clones copy_limits production refresh rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_forms dashboard_proxy dashboard_races "
-    "dashboard_outage dashboard_releases dashboard_restores dashboard_stacks dashboard_status dashboard_templates dashboard_updates",
+    "dashboard_outage dashboard_releases dashboard_restores dashboard_stacks dashboard_status "
+    "dashboard_templates dashboard_updates",
     "databases": "awkward_databases backup_matrix backup_protection conversions rehearsed_upgrades sort_order",
     "deployments": "automatic_restore "
     "clones conversions dashboard_deployments deploy_snapshots deployments everyday_deploys "
