@@ -78,6 +78,7 @@ class CopyWorker:
         self._measuring_s = 0.0
         """How long the last measurement took."""
         self._measured_at = -inf
+        self._measure_not_before = -inf
         self._space: DiskSpace | None = None
         self._space_published_at = -inf
         self._stall: RepositoryStall | None = None
@@ -125,7 +126,8 @@ class CopyWorker:
         self._space_published_at = _now()
         self._publish(self.report)
         # The sizes from before the change would blame the wrong volume.
-        if before and is_news and _now() - self._measured_at >= self._measuring_s / URGENT_MEASURE_SHARE:
+        if before and is_news:
+            self._measure_not_before = self._measured_at + self._measuring_s / URGENT_MEASURE_SHARE
             self._needs_measuring.set()
 
     def record_stall(self, stall: RepositoryStall | None) -> None:
@@ -384,6 +386,7 @@ class CopyWorker:
         interval_s = MEASURE_INTERVAL_S
         while True:
             await wait_for_event(self._needs_measuring, interval_s)
+            await asyncio.sleep(max(0.0, self._measure_not_before - _now()))
             self._needs_measuring.clear()
             if self.copy is None or self.copy.epoch == 0:  # a copy has no epoch until it has been filled
                 continue

@@ -4,7 +4,6 @@ import asyncio
 import os
 import shutil
 from collections.abc import AsyncIterator
-from math import inf
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -117,7 +116,7 @@ async def test_a_disk_s_space_and_inodes_are_reported_without_waiting_for_the_ne
 ) -> None:
     monkeypatch.setattr(local_copies, "SPACE_INTERVAL_S", 0.01)
     monkeypatch.setattr(copy_worker, "MEASURE_INTERVAL_S", 3600.0)
-    monkeypatch.setattr(copy_worker, "URGENT_MEASURE_SHARE", inf)
+    monkeypatch.setattr(copy_worker, "URGENT_MEASURE_SHARE", 0.25)  # each change comes before a walk is allowed
     _, store, copies = host
     ((await store.mount_path(FIRST)) / "rows").touch()
     blocks, inodes = 1000 * 1000, 1000
