@@ -171,6 +171,8 @@ class ServiceFacts(FrozenModel):
     """Messages about the published ports on which a node cannot listen."""
     failure: str = ""
     """Why the last rollout was recently rolled back, or why the last job run failed."""
+    missed_run: str = ""
+    """The description of a job's last scheduled run, if that was missed and none has started since."""
     revisions: tuple[RevisionFacts, ...] = ()
     """Newest first."""
     tasks: tuple[TaskFacts, ...] = ()

@@ -33,6 +33,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import blocking_operation
 from swarmlet.model.volumes import Volume
 from swarmlet.workloads.admission.policies.summary import diff_policy_summaries, summarize_policy
+from swarmlet.workloads.controllers.jobs.troubles import describe_missed_run, find_missed_time
 from swarmlet.workloads.controllers.stacks.deployments import is_rollback_accepted
 from swarmlet.workloads.controllers.stacks.diff import diff_service_specs
 from swarmlet.workloads.encryption.templates import decrypt_spec
@@ -121,6 +122,7 @@ def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, sco
     has_fixed_replica_count = (
         spec.mode is ServiceMode.REPLICATED and spec.job is None and not state.is_scaled_to_zero(service.id)
     )
+    missed_at = None if service.is_stopped else find_missed_time(state, service)
     return ServiceFacts(
         id=service.id,
         revision=service.revision,
@@ -144,6 +146,7 @@ def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, sco
         per_node=problem.per_node,
         closed_ports=tuple(describe_closed_ports(snapshot.observed, service, snapshot.http_ports)),
         failure=failure,
+        missed_run=describe_missed_run(missed_at) if missed_at else "",
         revisions=tuple(
             _revision_facts(revision, revisions_newest_first[index + 1 :], decrypt, policy)
             for index, revision in enumerate(revisions_newest_first[:REVISIONS_MAX])

@@ -24,7 +24,7 @@ TASK_RULES = (
 )  # fmt: skip
 SERVICE_RULES = (
     volumes.examine_volume, cluster.examine_unschedulable, cluster.examine_no_tasks, cluster.examine_awaited_dependency,
-    cluster.examine_published_port_taken, cluster.examine_failed_attempt,
+    cluster.examine_published_port_taken, cluster.examine_missed_run, cluster.examine_failed_attempt,
 )  # fmt: skip
 HOST_RULES = (
     cluster.examine_node_down, cluster.examine_engine_down, cluster.examine_node_disk_full, cluster.examine_node_clock,

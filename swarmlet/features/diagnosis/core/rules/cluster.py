@@ -76,6 +76,16 @@ def examine_published_port_taken(service: ServiceFacts) -> Hypothesis | None:
     )
 
 
+def examine_missed_run(service: ServiceFacts) -> Hypothesis | None:
+    """Return a root-cause hypothesis if a job's last scheduled run has not started."""
+    if not service.missed_run:
+        return None
+    summary = "has missed its last run"
+    advice = "run it now, or wait for its next time"
+    command = f"swarmlet job run {service.id}"
+    return Hypothesis(RootCause.NO_TASKS, EvidenceStrength.MEASURED, summary, (service.missed_run,), advice, command)
+
+
 def examine_failed_attempt(service: ServiceFacts) -> Hypothesis | None:
     """Return a fallback root-cause hypothesis if the last rollout or job run failed."""
     if not service.failure:
