@@ -87,6 +87,7 @@ def test_removed_stack_is_restored_from_its_volume_and_the_replaced_data_comes_b
 
             def confirm(number: int) -> None:
                 expect(button(dialog, "Restore")).to_be_enabled()
+                expect(dialog).not_to_contain_text("UTC")
                 check_both_widths(page)
                 button(dialog, "Restore").click()
                 expect(card(page, f"Deployment {number}").locator("header")).to_contain_text("healthy")

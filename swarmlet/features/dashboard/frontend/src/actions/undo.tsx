@@ -3,7 +3,7 @@ import { request } from "../api/http";
 import type * as api from "../api/schema";
 import { Facts, Notice } from "../components/layout";
 import { deploymentUrl } from "../logic/deployments";
-import { formatDate, quote } from "../logic/format";
+import { formatDate, localizeTimes, quote } from "../logic/format";
 import { isSamePlan } from "../logic/plans";
 import { formatRestore } from "../logic/timeline";
 import { pageUrl } from "../logic/urls";
@@ -60,14 +60,14 @@ const RESTORE: Preview<api.RestoreReply> = {
   isFutile: (reply) => reply.is_repeat,
   show: ({ summary, is_repeat, point, to, losses, notes }) => (
     <>
-      <p>{summary}</p>
+      <p>{localizeTimes(summary)}</p>
       {!is_repeat && (
         <Facts facts={{ "Data as of": formatDate(point.taken_at), Code: to ? `Deployment ${to}` : "As saved then" }} />
       )}
       {losses.length > 0 && (
         <div class="notice bad">
           {losses.map((loss) => (
-            <p>{loss}</p>
+            <p>{localizeTimes(loss)}</p>
           ))}
         </div>
       )}

@@ -35,6 +35,11 @@ const ZONE_FORMAT = new Intl.DateTimeFormat("en-GB", { timeZoneName: "short" });
 /** Name the browser's time zone at a Unix time. */
 export const formatZone = (at: number) =>
   ZONE_FORMAT.formatToParts(at * 1000).find(({ type }) => type === "timeZoneName")!.value;
+/** Rewrite the UTC times in a message of the agent in the browser's zone. A quoted time is part of a command. */
+export const localizeTimes = (text: string) =>
+  text.replace(/(?<!['"])(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d) UTC/g, (_all, day, time) =>
+    formatDate(Date.parse(`${day}T${time}Z`) / 1000),
+  );
 export const formatCount = (count: number, noun: string) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 export const stackOf = (service: string) => service.split(".")[0]!;
 
