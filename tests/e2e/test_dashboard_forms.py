@@ -309,13 +309,19 @@ def test_error_is_shown_at_the_control_that_removes_it(lab: Cluster, browser: Br
         dialog.get_by_label(re.compile("^Repository")).fill(forge.url)
         dialog.get_by_label(re.compile("^Access token")).fill(TOKEN)
         branch = dialog.get_by_label(re.compile("^Branch"))
-        for name in ("two words", "absent"):
-            branch.fill(name)
-            with page.expect_response(re.compile("/git$")):
-                button(dialog, "Connect").click()
-            expect(branch).to_have_attribute("aria-invalid", "true")
-            expect(dialog.get_by_role("alert")).not_to_contain_text(raw_text)
-            check_fits_phone(page)
+        branch.fill("two words")
+        button(dialog, "Connect").click()
+        expect(branch).to_have_attribute("aria-invalid", "true")
+        expect(dialog.get_by_role("alert")).not_to_contain_text(raw_text)
+        check_fits_phone(page)
+
+        # A branch may be pushed later, so its absence is only reported.
+        branch.fill("absent")
+        button(dialog, "Connect").click()
+        button(dialog, "Close").click()
+        expect(card(page, "Repository")).to_contain_text("has no branch absent")
+        expect(card(page, "Repository").locator(".notice")).not_to_contain_text(raw_text)
+        act(page, "Disconnect")
 
 
 def test_mistyped_contact_address_is_corrected(page: Page, lab: Cluster) -> None:
