@@ -321,7 +321,7 @@ def test_error_is_shown_at_the_control_that_removes_it(lab: Cluster, browser: Br
         button(dialog, "Close").click()
         expect(card(page, "Repository")).to_contain_text("has no branch absent")
         expect(card(page, "Repository").locator(".notice")).not_to_contain_text(raw_text)
-        act(page, "Disconnect")
+        lab.agents[0].request("DELETE", "/v1/stacks/typo/git?force=1")
 
 
 def test_mistyped_contact_address_is_corrected(page: Page, lab: Cluster) -> None:
