@@ -165,9 +165,14 @@ class Principal(Struct, frozen=True):
         return any(grant.has_permission(permission) and grant.covers_stack(stack) for grant in self.grants)
 
 
+def normalize_author(name: str) -> str:
+    """Return a stored principal's name as it is spelled today. Records before version 8 name root by its uid."""
+    return "unix:root" if name == "unix:0" else name
+
+
 def strip_claim(name: str) -> str:
     """Return the authenticated part of a principal's name. Compare that wherever another name would allow more."""
-    return name.partition(" (")[0] if name.startswith("unix:") else name
+    return normalize_author(name).partition(" (")[0] if name.startswith("unix:") else name
 
 
 class CredentialKind(StrEnum):

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
+from swarmlet.model.access import normalize_author
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, Risk, RiskKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.quantities import format_name_list
@@ -106,7 +107,7 @@ def _continues(state: ClusterState, vault: Vault, waiting: Deployment, new: Depl
     """Return whether a new deployment is the next version of a waiting one."""
     if waiting.commit and waiting.commit == new.commit:
         return True
-    if waiting.author != new.author:
+    if normalize_author(waiting.author) != new.author:
         return False
     if waiting.updates:
         return {update.service for update in waiting.updates} <= {update.service for update in new.updates}
