@@ -38,7 +38,7 @@ class ReceiverRequest(RequestModel):
 
     address: ReceiverAddress
     only_critical: bool = False
-    send_resolved: bool = True
+    send_resolved: bool = False
     """Also notify when an alert is resolved. It has no effect on a heartbeat."""
 
     @model_validator(mode="after")

@@ -67,16 +67,16 @@ async def test_updated_receiver_gets_missed_alerts_even_without_a_diagnosis(tmp_
     assert len(wrong.of("crash-loop")) == len(right.of("crash-loop")) == 1
 
 
-async def test_a_receiver_is_told_of_resolutions_unless_it_declines(tmp_path: Path) -> None:
+async def test_a_receiver_is_told_of_resolutions_if_it_asks_and_is_no_heartbeat(tmp_path: Path) -> None:
     address = {"kind": "webhook", "url": "https://hooks.invalid/"}
     requests = {
         "default": {"address": address},
-        "declining": {"address": address, "send_resolved": False},
-        "pulse": {"address": address | {"kind": "heartbeat"}},
+        "asking": {"address": address, "send_resolved": True},
+        "pulse": {"address": address | {"kind": "heartbeat"}, "send_resolved": True},
     }
     async with a_single_node_agent(tmp_path) as agent, an_api(agent) as api:
         for name, request in requests.items():
             assert (await api.put(f"/v1/receivers/{name}", json=request)).ok
         receivers = (await (await api.get("/v1/receivers")).json())["items"]
 
-    assert [receiver["name"] for receiver in receivers if receiver["send_resolved"]] == ["default"]
+    assert [receiver["name"] for receiver in receivers if receiver["send_resolved"]] == ["asking"]
