@@ -236,6 +236,11 @@ class Agent:
         return done
 
 
+def has_converged(stack: dict[str, Any]) -> bool:
+    """Return whether all services of a stack's view are as desired. With a route scaled to 0, it is `down` anyway."""
+    return all(service["state"] == "healthy" for service in stack["services"])
+
+
 class Cluster:
     def __init__(
         self,
@@ -396,9 +401,7 @@ class Cluster:
 
     def wait_converged(self, stack: str, timeout_s: float = 30.0, entry_agent: Agent | None = None) -> None:
         agent = entry_agent or self.alive()[0]
-        eventually(
-            f"stack {stack} converges", lambda: agent.get(f"/v1/stacks/{stack}")["state"] == "healthy", timeout_s
-        )
+        eventually(f"stack {stack} converges", lambda: has_converged(agent.get(f"/v1/stacks/{stack}")), timeout_s)
 
     def remove_stacks(self) -> None:
         """Remove all stacks, wait until their containers are gone, and prune the engines' volumes."""

@@ -20,7 +20,7 @@ from dnslib import DNSRecord
 
 from lab import image
 from lab.bridge import within
-from lab.cluster import Agent, ApiFailure, Cluster, eventually, unix_connection
+from lab.cluster import Agent, ApiFailure, Cluster, eventually, has_converged, unix_connection
 from lab.hosts import NamespaceHost
 from lab.programs.echo import RECORD
 from swarmlet._util.syscalls import pidfd_open
@@ -128,7 +128,7 @@ def deploy(cluster: Cluster, stack: str, services: dict[str, Any], **keys: Any) 
 
     def is_converged() -> bool:
         path = f"/v1/stacks/{stack}?consistency=linearizable"
-        return all(agent.get(path)["state"] == "healthy" for agent in cluster.alive())
+        return all(has_converged(agent.get(path)) for agent in cluster.alive())
 
     eventually(f"stack {stack} converges", is_converged, DEPLOYED_WITHIN_S, pause_s=0.25)
 
