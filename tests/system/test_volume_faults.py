@@ -323,7 +323,8 @@ def test_after_all_hosts_lose_power_databases_return_by_themselves_with_every_co
             agent.lose_host()
         for agent in others:
             boot(cluster, agent)
-        outcome = wait_for_outcome(volume, wait_for_step(volume, others[0], "stopping", earlier))
+        eventually("a failover begins", lambda: last_operation(volume) != earlier, WITHIN_S)
+        outcome = wait_for_outcome(volume, last_operation(volume))
         assert "unknown amount of writes" in outcome["error"]
         assert not local.servers() and not replicated.servers()
 
