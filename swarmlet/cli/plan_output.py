@@ -251,6 +251,11 @@ def _format_summary(view: PlanView) -> str:
     return f"{prefix}services: {', '.join(service_counts)}; tasks: {', '.join(task_counts) or 'none'}{caveat}"
 
 
+def is_simply_unchanged(path: SentPathView) -> bool:
+    """Return whether a directory is as it was sent, and none of its files is left out."""
+    return bool(path.file_count) and not (path.is_changed or path.problem or path.is_adopted or path.database)
+
+
 def describe_sent_path(path: SentPathView, *, is_new_volume: bool) -> str:
     """Describe which files of a local directory the deploy copies into its volume, to end a line about the volume."""
     amount = f"{path.path} ({format_count(path.file_count, 'file')}, {format_size(path.size_bytes)})"

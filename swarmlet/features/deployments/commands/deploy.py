@@ -31,7 +31,7 @@ from swarmlet.cli.output import (
     print_text,
     print_warnings,
 )
-from swarmlet.cli.plan_output import format_risks, format_saved_files, format_volume_changes
+from swarmlet.cli.plan_output import format_risks, format_saved_files, format_volume_changes, is_simply_unchanged
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import POLL_S, DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
@@ -298,8 +298,10 @@ def _print_plan(stack: str, reply: DeployReply) -> None:
     if not is_machine_readable():
         for note in reply.notes:
             print_text(note)
-        sent_names = {path.volume for path in reply.sent_paths if path.is_changed}
-        volumes = [volume for volume in reply.volumes if volume.action != "keep" or volume.name in sent_names]
+        sent_names = {path.volume for path in reply.sent_paths if not is_simply_unchanged(path)}
+        volumes = [
+            volume for volume in reply.volumes if volume.action != "keep" or volume.name.partition("~")[0] in sent_names
+        ]
         for line in (*format_volume_changes(volumes, reply.sent_paths), *format_saved_files(reply.saved_files)):
             print(line)
     for line in format_risks(risk for risk in reply.risks if risk.approved_by):

@@ -542,9 +542,9 @@ async def test_read_only_path_does_not_become_a_volume_because_it_is_missing(pro
 
 async def test_missing_read_only_directory_is_mounted_empty_unless_that_hides_files(project: Project) -> None:
     project.mount("./html:/html:ro")
-    for _ in range(2):
+    for expected in ("./html is missing, so an empty directory is mounted", "1 earlier warning again"):
         status, output = await project.run("deploy", "--detach")
-        assert status == 0 and "./html is missing, so an empty directory is mounted" in output
+        assert status == 0 and expected in output
     project.write("html/index.html", b"")
     await project.deploy()
     shutil.rmtree(project.folder / "html")
