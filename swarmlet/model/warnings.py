@@ -48,6 +48,7 @@ class WarningKind(Enum):
     COMMAND_SPLITTING = auto()
     LABEL_FILE_VARIABLES = auto()
     UNSET_VARIABLE = auto()
+    UNUSED_STORED_VARIABLES = auto()
     CAPABILITIES_OF_USER = auto()
     DOMAIN_NAME = auto()
     HOST_NETWORK_NAME = auto()

@@ -100,7 +100,8 @@ class StoredVariables:
             missing_names = [name for name in names if environment.get(name) != self._values[name]]
             if missing_names:
                 cause = f"{use.service} does not get the stored values of {format_name_list(missing_names)}"
-                warnings.append(ComposeWarning(WarningKind.UNSET_VARIABLE, use.place, "", f"{cause}: {remedy}"))
+                kind = WarningKind.UNUSED_STORED_VARIABLES
+                warnings.append(ComposeWarning(kind, use.place, "", f"{cause}: {remedy}"))
         return replace(parsed, warnings=tuple(warnings))
 
     def describe(self, parsed: "ParsedStack", *, is_withheld: bool) -> DeployedVariables:
