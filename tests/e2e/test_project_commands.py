@@ -85,7 +85,7 @@ def test_a_stopped_stack_is_shown_as_stopped_and_is_no_problem(agent: Agent) -> 
 
     with at_a_terminal([SWARMLET, "start"], client_environment(agent)) as terminal:
         terminal.expect(r"shop: healthy after")
-    assert agent.get("/v1/services/shop.web")["ready"] == 2
+    assert agent.get("/v1/services/shop.web")["ready"] == 1, "the refused scaling has changed nothing"
 
 
 def test_a_restart_restarts_the_same_tasks_before_it_reports_health_and_is_audited(agent: Agent) -> None:

@@ -74,6 +74,7 @@ def test_ingress_follows_its_settings_on_a_running_node_and_on_a_new_one(lab: Cl
 def test_one_command_replaces_the_internal_certificate(lab: Cluster, tmp_path_factory: pytest.TempPathFactory) -> None:
     voter, directory = lab.agents[0], tmp_path_factory.mktemp("pebble")
     (directory / "shop.json").write_text(json.dumps({"services": {"web": WEB}}))
+    voter.cli("rm", "shop", "--yes")  # only a deploy with new addresses describes them
     *_, url, records, trust = voter.cli("deploy", "shop", "-f", str(directory / "shop.json")).stdout.splitlines()
     assert url == f"  web: https://{SHOP}:{HTTPS_PORT}/" and "no ingress node has a public address" in records
     assert "browsers do not trust" in trust and "swarmlet cluster settings set ingress.acme.email=" in trust
