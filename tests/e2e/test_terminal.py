@@ -30,7 +30,8 @@ services:
     entrypoint: [echo, done]
     deploy: {mode: replicated-job}
 """
-SPARE_SERVICE = "services: {spare: {image: 'swarmlet-demo:latest', entrypoint: [sleep, '600']}}"
+SPARE_SERVICE = "services: {spare: {image: 'swarmlet-demo:latest', command: [web], ports: ['127.0.0.1:8081:8080']}}"
+"""Its port is a new address, so its deploy lists all the stack's addresses."""
 LISTINGS = having("--watch")
 WITHOUT_ARGUMENTS = (
     "plan, ps, status, diagnose, ls, config, service ls, task crashes, job ls, image ls, "
