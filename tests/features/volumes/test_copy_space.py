@@ -65,6 +65,7 @@ async def test_copy_that_cannot_be_mounted_never_starts_and_is_evicted(host: Hos
     mount_point = host.store.disk.confined_path(await host.start_agent().confine(DAMAGED))
     run("umount", mount_point)
     image = mount_point.with_name("disk.img")
+    image.unlink()  # a mount namespace of another test may still hold the intact file system
     image.write_bytes(bytes(MIB))
     space = host.start_agent()
     for _ in range(2):
