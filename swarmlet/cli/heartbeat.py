@@ -61,13 +61,14 @@ class Heartbeat:
         finally:
             self._is_muted = False
 
-    def restart_clock(self, *, is_quiet: bool = False) -> None:
-        """Count from now, so that heartbeats show the same times as a progress display that begins now.
-
-        With `is_quiet`, they are rare from now on, since a log keeps every line.
-        """
+    def begin_command(self) -> None:
+        """Count from now, at the usual pace. One process may run several commands."""
         self._started_at = time.monotonic()
-        self._quiet_silence_s = QUIET_SILENCE_S if is_quiet else 0.0
+        self._quiet_silence_s = 0.0
+
+    def slow_down(self) -> None:
+        """Make the heartbeats rare for the rest of the command, since a log keeps every line."""
+        self._quiet_silence_s = self._quiet_silence_s or QUIET_SILENCE_S
 
     def record_output(self) -> None:
         """Postpone the next heartbeat, because the command has just printed something."""

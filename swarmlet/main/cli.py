@@ -17,6 +17,7 @@ from typer.core import TyperGroup
 import swarmlet
 from swarmlet.cli.completion import complete_context_names
 from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS, print_error, usage_errors_in_one_line
+from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.options import CONTEXT, DRY_RUN
 from swarmlet.cli.remedies import REMEDIES
 from swarmlet.cli.shared_options import CONTEXT_HELP, add_shared_options, tidy_help
@@ -113,6 +114,7 @@ def _global_options(
 ) -> None:
     CONTEXT.set(context)
     DRY_RUN.set(False)
+    HEARTBEAT.begin_command()
 
 
 app = typer.Typer(

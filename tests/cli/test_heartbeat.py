@@ -69,6 +69,18 @@ def test_an_explicit_timeout_ends_a_slow_request() -> None:
         next(poll_until_timeout(lambda: ApiClient.from_environment().call(REQUEST), 0.1, ProgressPrinter()))
 
 
+def test_a_quiet_command_does_not_silence_the_next(
+    agent: SlowAgent, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(heartbeat, "SILENCE_S", 0.02)
+    agent.delay_s = 0.5
+    heartbeat.HEARTBEAT.slow_down()
+
+    CliRunner().invoke(app, "service ls")
+
+    assert "has not responded yet" in capfd.readouterr().err
+
+
 def test_heartbeats_go_to_standard_error_and_never_among_json(
     agent: SlowAgent, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -156,7 +156,7 @@ def deploy(
 
     # A rehearsal takes minutes, and the output of its check is a result.
     progress = ProgressPrinter(is_quiet=not rehearse)
-    HEARTBEAT.restart_clock(is_quiet=progress.is_quiet)
+    HEARTBEAT.slow_down()
     if source:
         if files or profile or remote or no_build or pull or commit:
             cause = "--from takes the files, the images and the commit from that stack"

@@ -11,6 +11,7 @@ import typer
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.cli.convergence import NotConverged
 from swarmlet.cli.failures import RISK_STATUS, print_error
+from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.options import confirm
 from swarmlet.cli.output import ProgressPrinter, format_time, print_if_machine_readable
 from swarmlet.cli.plan_output import format_risks
@@ -69,6 +70,7 @@ class Watcher:
     def wait(self, timeout_s: float | None) -> DeploymentView:
         """Return the deployment once it has ended or needs a person. Raises `NotConverged` after the timeout."""
         poll = partial(self._client.latest.call, GET_DEPLOYMENT, *self._path)
+        HEARTBEAT.slow_down()  # a terminal shows the time in place, and a log has the stages
         with self._explain_interruption(), self._progress.live():
             for view in poll_until_timeout(poll, timeout_s, self._progress):
                 self._show(view)
