@@ -174,6 +174,8 @@ class ObjectKind(Struct, frozen=True):
 
     So creating one may not use the space that the store reserves for keeping services running.
     """
+    is_bounded: bool = False
+    """The objects are small, and the leader deletes those beyond a fixed number. So even a full store takes one."""
 
     @property
     def all_indexes(self) -> Mapping[str, FieldIndex]:
@@ -341,7 +343,7 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(RECEIVERS, AlertReceiver, encrypted="address"),
         ObjectKind(SILENCES, AlertSilence, is_user_data=True),
         ObjectKind(INCIDENTS, Incident, is_node_bound=True),
-        ObjectKind(ACTIVITY, Activity, is_node_bound=True),
+        ObjectKind(ACTIVITY, Activity, is_node_bound=True, is_bounded=True),
         ObjectKind(CERTIFICATES, Certificate, encrypted="private_key"),
         ObjectKind(ORDERS, CertificateOrder, encrypted="private_key"),
         # They are omitted on restore, so that a restored copy does not take the records from the running original.

@@ -190,10 +190,11 @@ def _adds_user_data(store: Store, transaction: Transaction) -> bool:
 
 
 def _is_status_change(store: Store, transaction: Transaction) -> bool:
-    """Return whether a transaction creates no object, and grows none by more than `STATUS_CHANGE_BYTES`."""
+    """Return whether a transaction creates no object but an event, and grows none beyond `STATUS_CHANGE_BYTES`."""
     for key, value in transaction.final_values().items():
-        if value is None:
-            continue  # a deletion
+        kind = kind_of(key)
+        if value is None or (kind is not None and kind.is_bounded):
+            continue  # a deletion, or the event that tells of the change
         old_size_bytes = store.size_bytes_of(key)
         is_new = old_size_bytes == 0
         if is_new or object_size_bytes(key, value) > old_size_bytes + STATUS_CHANGE_BYTES:

@@ -81,3 +81,17 @@ async def test_a_stopped_service_is_neither_scaled_nor_rolled_and_the_reply_says
         "shop.web is stopped, so scaling it would do nothing. Run 'swarmlet start shop.web' first."
     )
     assert await read_events(api) == ["stopped shop"]
+
+
+async def test_a_full_store_still_takes_the_requests_that_free_it(tmp_path: Path) -> None:
+    async with a_single_node_agent(tmp_path) as agent, an_api(agent) as api:
+        node = Node(id=NODE, name="node1", status=NodeStatus.UP, status_since=time.time())
+        await agent.consensus.submit(build_write(node, None))
+        assert (await api.put("/v1/stacks/shop", json={"compose": COMPOSE})).ok
+        agent.consensus.quota.size_bytes_max = 1
+
+        assert (await api.patch("/v1/services/shop.web", json={"replicas": 0})).ok
+        assert (await api.post("/v1/stacks/shop/stop", json={})).ok
+        assert not (await api.patch("/v1/stacks/shop/env", json={"values": {"A": "1"}})).ok
+
+        assert await read_events(api) == ["scaled shop.web from 1 to 0", "stopped shop"]
