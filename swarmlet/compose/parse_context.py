@@ -153,6 +153,8 @@ class ParseDiagnostics:
         self._suppressed_locations: set[SourceLocation] = set()
         self.absent_variables: dict[AbsentVariable, None] = {}
         """An ordered set."""
+        self.variables_by_place: dict[SourceLocation, set[str]] = {}
+        """The variables that each value of the Compose files has read."""
         self.included_env_files: list[EnvFileUse] = []
         self._unset: dict[str, dict[str, tuple[SourceLocation, str]]] = {}
         """The first use of each unset variable, by file name and variable name."""

@@ -1,17 +1,26 @@
-"""Where a stack's services go without a variable, and which env files they read.
+"""Where a stack's services go without a variable, which env files they read, and which variables their builds read.
 
 The parser only reports this. A deploy compares it with the current deployment (`deployments.plan.lost_values`).
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from swarmlet.compose.parse_context import AbsentVariable, EnvFileUse, ParseContext
+from swarmlet.compose.service.build import BuildFields
 from swarmlet.compose.service.lifecycle import is_service_enabled
 from swarmlet.compose.validation import Services
 from swarmlet.compose.yaml_nodes import Mapping, Node, SourceLocation, walk_tree
 from swarmlet.model.git import PREVIEW_HOST_VARIABLE
+
+
+class BuildVariables(NamedTuple):
+    """The variables that a service's `build` section reads."""
+
+    names: set[str]
+    place: SourceLocation
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +29,8 @@ class VariableUse:
 
     absent: tuple[AbsentVariable, ...] = ()
     env_files: tuple[EnvFileUse, ...] = ()
+    of_builds: dict[str, BuildVariables] = field(default_factory=dict)
+    """By service."""
 
     @property
     def blanks(self) -> list[AbsentVariable]:
@@ -30,8 +41,11 @@ class VariableUse:
 def describe_variable_use(tree: Node | None, services: Services, context: ParseContext) -> VariableUse:
     """Return the use of variables and env files in a merged tree, without that of inactive services."""
     env_files = list(context.diagnostics.included_env_files)
+    of_builds = {}
     for name, service in services.items():
         if not service.fields.parse_context.is_inactive:
+            if service.fields.build is not None:
+                of_builds[name] = _list_build_variables(service.fields.build, context)
             inline_names = frozenset(service.fields.environment)
             for file in service.fields.env_file:
                 env_files.append(EnvFileUse(file.path, name, inline_names, file.required, file.node.place))
@@ -40,7 +54,15 @@ def describe_variable_use(tree: Node | None, services: Services, context: ParseC
     absent = [variable for variable in context.diagnostics.absent_variables if variable.name != PREVIEW_HOST_VARIABLE]
     if absent and isinstance(tree, Mapping):
         absent = _assign_to_services(absent, tree, context.inputs.profiles)
-    return VariableUse(tuple(absent), tuple(env_files))
+    return VariableUse(tuple(absent), tuple(env_files), of_builds)
+
+
+def _list_build_variables(build: BuildFields, context: ParseContext) -> BuildVariables:
+    """Return the variables in a `build` section's values, and its arguments that have only a name."""
+    names = {name for name, value in build.args.items() if value is None}
+    for place in _list_places(build.node):
+        names.update(context.diagnostics.variables_by_place.get(place, ()))
+    return BuildVariables(names, build.node.place)
 
 
 def _assign_to_services(

@@ -49,6 +49,7 @@ class WarningKind(Enum):
     LABEL_FILE_VARIABLES = auto()
     UNSET_VARIABLE = auto()
     UNUSED_STORED_VARIABLES = auto()
+    UNBUILT_VARIABLES = auto()
     CAPABILITIES_OF_USER = auto()
     DOMAIN_NAME = auto()
     HOST_NETWORK_NAME = auto()

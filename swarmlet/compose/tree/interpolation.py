@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from swarmlet.compose.parse_context import (
     AbsentVariable,
+    CachingLookup,
     InputKind,
     MissingInput,
     ParseBudget,
@@ -210,9 +211,11 @@ def interpolate(
         diagnostics.note_absent_variable(absence.locate(node.place, key), node.path)
 
     empty_variables: tuple[EmptyVariable, ...] = ()
+    scope = CachingLookup(variables.get)
+    diagnostics.variables_by_place[node.place] = scope.requested
     try:
         template = parse_template(text)
-        text = render_template(template, variables, note_absence)
+        text = render_template(template, scope, note_absence)
         empty_variables = tuple(dict.fromkeys(_find_empty_variables(template, variables)))
     except TemplateError as error:
         diagnostics.report_root_cause(compose_error_at(node, str(error), error.missing))

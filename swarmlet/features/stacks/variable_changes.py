@@ -29,9 +29,8 @@ def find_undeployed_variables(state: ClusterState, vault: Vault, stack: StackNam
 
     digests = {name: digest_variable(name, value) for name, value in decrypt_variables(state, vault, stack).items()}
     # The request's own variables were deployed too, and remain if a stored one of their name is deleted.
-    supplied_digests = {name: digest_variable(name, value) for name, value in source.variables.items()}
-    deployed_digests = supplied_digests | deployed.digests
-    next_digests = supplied_digests | digests
+    deployed_digests = source.variable_digests
+    next_digests = source.supplied_digests | digests
     used_names = _list_words(source) | set(deployed.env_file_names)
     if deployed.lacks_env_file:
         used_names |= digests.keys() - BOOKKEEPING_VARIABLES

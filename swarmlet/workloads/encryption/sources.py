@@ -19,7 +19,7 @@ from swarmlet.model.repositories import RepositoryPlace
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.model.stack_variables import DeployedVariables
+from swarmlet.model.stack_variables import DeployedVariables, digest_variable
 from swarmlet.model.state import ClusterState
 from swarmlet.model.updates import TextPlace
 from swarmlet.model.written_values import WrittenValues, select_compose_files
@@ -101,6 +101,17 @@ class StackSource(FrozenModel):
         """The variables to which the request has given a value."""
         names_with_values = {name for name, value in self.variables.items() if value}
         return names_with_values.union(self.project.indirect_variables)
+
+    @property
+    def variable_digests(self) -> dict[str, str]:
+        """The digest of each variable that the deployment is known to have used, stored or not."""
+        deployed = self.project.stored_variables
+        return self.supplied_digests | (deployed.digests if deployed else {})
+
+    @property
+    def supplied_digests(self) -> dict[str, str]:
+        """The digests of the request's own variables."""
+        return {name: digest_variable(name, value) for name, value in self.variables.items()}
 
     def mask(self) -> "StackSource":
         """Return a copy without the values of variables and env files, or anything that looks like a credential."""

@@ -2,18 +2,20 @@
 
 - Only a request without a `.env` gets the stand-in, and only stored variables are in it.
 - A source never has the stand-in, so that an edit gets the variables that are stored by then.
+- An edit builds nothing, so its record keeps the earlier values of the variables that builds read.
 - A stack that runs without its optional `.env` although it has variables stays like that until one of them changes,
   because an unchanged deploy must replace no task.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.ids import StackName
+from swarmlet.model.images import NO_BUILD_DIGEST
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.stack_variables import (
     BOOKKEEPING_VARIABLES,
@@ -28,7 +30,7 @@ from swarmlet.workloads.encryption.sources import StackSource, load_current_sour
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
-    from swarmlet.compose.parse_context import EnvFileUse
+    from swarmlet.compose.parse_context import ComposeWarning, EnvFileUse
 
 _MENTION = re.compile(r"(?m)^[^#\n]*(?<![\w-])\.env(?![\w.-])")
 
@@ -83,15 +85,28 @@ class StoredVariables:
         return has_read_it and changed_at <= current.value.created_at
 
     def add_warnings(self, parsed: "ParsedStack", *, is_withheld: bool) -> "ParsedStack":
-        """Return a parsed stack with a warning for each service that reads `.env` but goes without stored variables."""
+        """Return a parsed stack with a warning for each service that goes without stored variables."""
+        warnings = (*self._warn_of_env_files(parsed, is_withheld), *self._warn_of_builds(parsed))
+        return replace(parsed, warnings=(*parsed.warnings, *warnings))
+
+    def _warn_of_builds(self, parsed: "ParsedStack") -> Iterator["ComposeWarning"]:
+        from swarmlet.compose.parse_context import ComposeWarning
+
+        for service, names in self._find_unbuilt(parsed).items():
+            cause = f"{service} is not built again, so its image lacks the change of {format_name_list(names)}"
+            message = f"{cause}: run 'swarmlet deploy' in the project"
+            yield ComposeWarning(
+                WarningKind.UNBUILT_VARIABLES, parsed.variable_use.of_builds[service].place, "", message
+            )
+
+    def _warn_of_env_files(self, parsed: "ParsedStack", is_withheld: bool) -> Iterator["ComposeWarning"]:
         from swarmlet.compose.parse_context import ComposeWarning
         from swarmlet.compose.stored_env_file import is_project_env_file
 
         # The CLI compares its own `.env` with the stored variables, but an edit has the copy of an earlier deploy.
         if not is_withheld and not (self._is_edit and self._has_env_file):
-            return parsed
+            return
         remedy = "remove 'required: false'" if is_withheld else "list them under 'environment', or write them in .env"
-        warnings = list(parsed.warnings)
         for use in parsed.variable_use.env_files:
             if use.service not in parsed.services or use.place is None or not is_project_env_file(use.path):
                 continue
@@ -101,14 +116,32 @@ class StoredVariables:
             if missing_names:
                 cause = f"{use.service} does not get the stored values of {format_name_list(missing_names)}"
                 kind = WarningKind.UNUSED_STORED_VARIABLES
-                warnings.append(ComposeWarning(kind, use.place, "", f"{cause}: {remedy}"))
-        return replace(parsed, warnings=tuple(warnings))
+                yield ComposeWarning(kind, use.place, "", f"{cause}: {remedy}")
 
     def describe(self, parsed: "ParsedStack", *, is_withheld: bool) -> DeployedVariables:
         """Return the record for the deployment's source."""
         lacks_env_file = bool(self._list_uses(parsed))
         names = self._names if lacks_env_file and not is_withheld else []
-        return DeployedVariables(digests=self._digests, lacks_env_file=lacks_env_file, env_file_names=tuple(names))
+        digests = dict(self._digests)
+        earlier_digests = self._source.variable_digests
+        for name in sorted(set().union(*self._find_unbuilt(parsed).values())):
+            digests.pop(name, None)
+            if name in earlier_digests:
+                digests[name] = earlier_digests[name]
+        return DeployedVariables(digests=digests, lacks_env_file=lacks_env_file, env_file_names=tuple(names))
+
+    def _find_unbuilt(self, parsed: "ParsedStack") -> dict[str, list[str]]:
+        """Return the changed variables that each service's image lacks, because an edit builds nothing."""
+        if not self._is_edit or self._source.project.stored_variables is None:
+            return {}
+        earlier_digests = self._source.variable_digests
+        digests = self._source.supplied_digests | self._digests
+        unbuilt = {}
+        for service, (names, _) in parsed.variable_use.of_builds.items():
+            changed_names = [name for name in sorted(names) if digests.get(name) != earlier_digests.get(name)]
+            if changed_names and self._source.project.built.get(service) != NO_BUILD_DIGEST:
+                unbuilt[service] = changed_names
+        return unbuilt
 
     def _list_uses(self, parsed: "ParsedStack") -> list["EnvFileUse"]:
         """Return the services' references to a `.env` that the request lacks."""

@@ -5,6 +5,8 @@ from typing import Any
 import pytest
 
 from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.images import ImageManifest
+from swarmlet.model.transaction import build_write
 from swarmlet.workloads.encryption.sources import encrypt_source, load_current_source
 from swarmlet.workloads.encryption.state_keys import current_state_key
 from tests.features.deployments.plan.test_lost_values import write
@@ -211,3 +213,32 @@ async def test_a_removal_names_the_variables_that_it_deletes(cluster: Cluster) -
     variables = {loss["subject"]: loss["is_only_copy"] for loss in refusal["lost"] if loss["kind"] == "variable"}
     assert variables == {"A": False, "PASSWORD": True}
     assert refusal["remedy"]["field"] == "force" and "--force" not in refusal["detail"]
+
+
+@pytest.mark.parametrize(
+    "build",
+    ["build: {args: {SITE: '${A:-x}'}}", "build: {args: [A]}", "build: {target: '${A:-x}'}", "build: {<<: *shared}"],
+)
+@pytest.mark.parametrize(("value", "action"), [("2", "set"), (None, "unset")])
+async def test_a_variable_of_a_build_waits_for_a_deploy_that_builds(
+    cluster: Cluster, build: str, value: str | None, action: str
+) -> None:
+    compose = "x-shared: &shared {args: {SITE: '${A:-x}'}}\n" + a_stack("command: ['$B']").replace(
+        "image: web:1", build
+    )
+    built = {"web": f"sha256:{'1' * 64}"}
+    image = ImageManifest(
+        repository="swarmlet.internal/shop/web", digest=built["web"], media_type="image", size_bytes=1, created_at=0
+    )
+    await cluster.submit(build_write(image, None))
+    await store(cluster, A="1", B="1")
+    await deploy(cluster, compose, built=built)
+    await cluster.api.patch("/v1/stacks/shop/env", json={"values": {"A": value, "B": "2"}, "use_default": ["A"]})
+
+    reply = await redeploy(cluster)
+
+    assert await list_changes(cluster) == {"A": action}
+    assert any("web is not built again" in warning and "of A" in warning for warning in reply["warnings"])
+    reply = await deploy(cluster, compose, built=built)
+    assert await list_changes(cluster) == {}
+    assert not any("not built again" in warning for warning in reply["warnings"])
