@@ -12,13 +12,14 @@ from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.deployments.background import Background
 from swarmlet.features.deployments.core import obstacles
+from swarmlet.features.deployments.core.clone_expiry import CLONE_TTL_S
 from swarmlet.features.deployments.core.downtime import DowntimeMeter
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import Obstacle
 from swarmlet.features.deployments.plan.core import Plan
 from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.stages.awaited_data import REHEARSAL_ATTEMPTS_MAX
-from swarmlet.features.deployments.temporary_clone import CLONE_TTL_S, POLL_S, TemporaryClone
+from swarmlet.features.deployments.temporary_clone import POLL_S, TemporaryClone
 from swarmlet.features.deployments.undo.rollback import build_rollback
 from swarmlet.features.deployments.undo.rollback_requests import plan_requested_rollback
 from swarmlet.features.diagnosis.stack_verdict import diagnose_stack

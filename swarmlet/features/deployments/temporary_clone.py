@@ -19,6 +19,7 @@ from swarmlet.features.clones.limits import find_exceeded_limit
 from swarmlet.features.clones.stack_copies import CopyRequest, SourceCluster, StackCopier
 from swarmlet.features.deployments.background import Background
 from swarmlet.features.deployments.core import obstacles
+from swarmlet.features.deployments.core.clone_expiry import build_renewal, is_renewal_due
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import Obstacle
 from swarmlet.features.deployments.plan.core import Plan
@@ -49,9 +50,6 @@ from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_of
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release
 
-CLONE_TTL_S = 1800.0
-"""The clone expires unless it is renewed, so that it cannot outlive a rehearsal that the cluster has forgotten."""
-RENEWAL_S = 300.0
 POLL_S = 0.2
 """Readiness and limits are gossiped, so no commit announces their changes."""
 CHECK_TIMEOUT_S = 3600.0
@@ -91,7 +89,6 @@ class TemporaryClone:
 
     async def supervise(self) -> None:
         """Postpone the clone's expiry until cancelled. Raises `Obstacle` once it loses a node or reaches a limit."""
-        renewed_at = time.monotonic()
         nodes = set[NodeId]()
         while True:
             await asyncio.sleep(self._poll_s)
@@ -99,9 +96,9 @@ class TemporaryClone:
             inputs = self._agent.take_snapshot().reconcile_input
             if obstacle := find_exceeded_limit(inputs, self.name) or obstacles.find_lost_node(inputs, nodes):
                 raise Obstacle(obstacle)
-            if time.monotonic() - renewed_at >= RENEWAL_S:
+            stored = self._state.clones.get(self.name)
+            if stored is not None and is_renewal_due(stored.value, self._agent.clocks.now()):
                 await self._background.commit(self._build_renewal)
-                renewed_at = time.monotonic()
 
     async def start_current_release(self) -> str:
         """Wait for the clone's data, and for its services to become healthy."""
@@ -247,8 +244,7 @@ class TemporaryClone:
         return copier.build_update(SourceCluster(source, self._agent.vault), request)
 
     def _build_renewal(self, _state: ClusterState, _stored: Versioned[Deployment]) -> Transaction:
-        expires_at = self._agent.clocks.now() + CLONE_TTL_S
-        return self._require_clone().build_update("renew a rehearsal's clone", expires_at=expires_at)
+        return build_renewal(self._require_clone(), self._agent.clocks.now())
 
     async def _wait_for_outcome(self) -> str:
         """Wait until the clone's current deployment has ended."""

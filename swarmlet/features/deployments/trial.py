@@ -21,9 +21,10 @@ from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.requests import EarlierData
 from swarmlet.features.clones.stack_copies import SourceCluster
 from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Background
+from swarmlet.features.deployments.core.clone_expiry import CLONE_TTL_S
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import Obstacle
-from swarmlet.features.deployments.temporary_clone import CLONE_TTL_S, TemporaryClone
+from swarmlet.features.deployments.temporary_clone import TemporaryClone
 from swarmlet.features.rehearsals.backlog import Backlog
 from swarmlet.features.rehearsals.core import comparison
 from swarmlet.features.rehearsals.core.comparison import Measurement, format_names

@@ -1,9 +1,10 @@
-"""Derives a stack's state from the views of its services."""
+"""Derives a stack's state from the views of its services and the progress of its backups."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from swarmlet.api.schema.services import ServiceState, ServiceView
+from swarmlet.features.volumes.core.health import StalledStack, describe_stall
 
 TROUBLED_JOB_STATUSES = ("failing", "missed")
 REASONS_SHOWN_MAX = 3
@@ -16,8 +17,8 @@ class StackSummary(NamedTuple):
     reason: str = ""
 
 
-def summarize_services(services: Sequence[ServiceView]) -> StackSummary:
-    """Return the state of a stack, which follows the worst state among its services."""
+def summarize_stack(services: Sequence[ServiceView], stalls: Sequence[StalledStack], now: float) -> StackSummary:
+    """Return the state of a stack, which follows the worst state among its services and its waits for repositories."""
     states = {view.state for view in services}
     # A service that finds no room without an absent node is failing too, but the absence is the cause to show.
     if any(view.state is ServiceState.FAILING and not view.is_affected_by_outage for view in services):
@@ -40,6 +41,9 @@ def summarize_services(services: Sequence[ServiceView]) -> StackSummary:
         return StackSummary(ServiceState.DEGRADED, _explain([*unserved, *troubled_jobs]))
     if ServiceState.STOPPED in states:
         return StackSummary(ServiceState.STOPPED if len(states) == 1 else ServiceState.PARTLY_STOPPED)
+    if stalls:
+        reason = f"Its {stalls[0].activity} waits, since {describe_stall(stalls[0].stall, now)}."
+        return StackSummary(ServiceState.DEGRADED, reason)
     return StackSummary(ServiceState.HEALTHY)
 
 

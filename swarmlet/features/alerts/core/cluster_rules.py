@@ -73,6 +73,11 @@ class AlertContext(Struct, frozen=True, dict=True):
         inputs = ReconcileInput(self.state, self.observed, self.now, voters=self.voters, leader=leader)
         return Absences(Judge(inputs), self.local_node)
 
+    @cached_property
+    def short_disks(self) -> list[ShortDisk]:
+        """The disks with volumes that are full or nearly full."""
+        return find_short_disks(ReconcileInput(self.state, self.observed, self.now, voters=self.voters))
+
     def node_name(self, node: NodeId) -> str:
         """Return a node's name, or its id if the node is unknown."""
         return self.state.nodes[node].value.name if node in self.state.nodes else node
@@ -209,7 +214,7 @@ def check_disk_filling(context: AlertContext) -> Iterator[AlertCondition]:
             summary = f"the disk of {name} {when}: {format_size(disk.free_bytes)} are free at {disk.path}"
             # If the volumes are on it too, only the first of the two alerts is sent, so each must tell everything.
             duplicates = []
-            for volume_disk in find_short_disks(ReconcileInput(context.state, context.observed, context.now)):
+            for volume_disk in context.short_disks:
                 if volume_disk.node == node and context.is_filling(volume_disk):
                     summary += f". {describe_contents(volume_disk, lambda _stack: True)}"
                     duplicates.append(context.volume_disk_key(volume_disk))

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from swarmlet.features.alerts.core.cluster_rules import LONG_HOLD_S, SHORT_HOLD_S, AlertContext
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
-from swarmlet.features.volumes.core.disks import ShortDisk, describe_disk, find_short_disks
+from swarmlet.features.volumes.core.disks import ShortDisk, describe_disk
 from swarmlet.features.volumes.core.health import FaultKind, VolumeFault, find_faults
 from swarmlet.model.alerts import AlertRule
 from swarmlet.model.gated_volumes import has_only_routes
@@ -24,7 +24,7 @@ def evaluate_volume_rules(context: AlertContext) -> Iterator[AlertCondition]:
         return
     inputs = ReconcileInput(context.state, context.observed, context.now, voters=context.voters)
     usage = VolumeUsage(context.state)
-    for disk in find_short_disks(inputs):
+    for disk in context.short_disks:
         yield _build_disk_condition(context, disk)
     for stored in context.state.volumes.values():
         volume = stored.value

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from swarmlet.features.databases.interface import Absent
 from swarmlet.features.databases.table import ENGINES
+from swarmlet.features.deployments.core.clone_expiry import build_renewal, is_renewal_due
 from swarmlet.features.deployments.undo import rollback
 from swarmlet.features.volumes.core.operations import NewOperation
 from swarmlet.features.volumes.core.requests import build_restore
@@ -21,9 +22,6 @@ from swarmlet.model.volumes import MANAGED_CLASSES, RestoreSource, RestoreSource
 from swarmlet.workloads.controllers.census import list_services
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import deployments, lifecycle
-
-CLONE_TTL_S = 1800.0
-"""The clone expires unless it is renewed, so that it cannot outlive a refresh that the cluster has forgotten."""
 
 
 class RefreshPlan(NamedTuple):
@@ -114,8 +112,7 @@ def advance_clone(inputs: ReconcileInput, deployment: Deployment) -> Transaction
     stored = inputs.state.clones.get(deployment.refresh_clone)
     if stored is None or deployment.status is not DeploymentStatus.RESTORING:
         return None
-    is_due = (stored.value.expires_at or 0.0) < inputs.now + CLONE_TTL_S / 2
-    return stored.build_update("renew the clone of a refresh", expires_at=inputs.now + CLONE_TTL_S) if is_due else None
+    return build_renewal(stored, inputs.now) if is_renewal_due(stored.value, inputs.now) else None
 
 
 def _list_mounted_volumes(state: ClusterState, usage: VolumeUsage, stack: StackName) -> list[Volume]:

@@ -13,6 +13,7 @@ from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.deployments import endpoints
 from swarmlet.features.deployments.core import refreshes
+from swarmlet.features.deployments.core.clone_expiry import CLONE_TTL_S
 from swarmlet.features.deployments.earlier_data import describe_earlier_data
 from swarmlet.features.deployments.endpoints import RefreshReply, RefreshRequest
 from swarmlet.features.deployments.refresh.logins import index_servers
@@ -95,7 +96,7 @@ def _decide(
         clone=clone,
     )
     deployment = refreshes.describe_refresh(inputs, stack, call.principal.name, record)
-    request = CloneRequest(name=clone, ttl_s=refreshes.CLONE_TTL_S, has_routes=False, sanitizer=call.body.sanitizer)
+    request = CloneRequest(name=clone, ttl_s=CLONE_TTL_S, has_routes=False, sanitizer=call.body.sanitizer)
     cloning = CloneBuilder(call.agent, key, call.principal, source, request).build(snapshot, earlier=earlier)
     data = f"the data of {source} as of {format_time(record.taken_at, 'second')}"
     reply = RefreshReply(

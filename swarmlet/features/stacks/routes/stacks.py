@@ -10,7 +10,6 @@ from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
-from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import (
     DeliveryView,
     SelectionReply,
@@ -26,9 +25,9 @@ from swarmlet.api.service_views import service_view
 from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
 from swarmlet.features.stacks.removal import StackRemoval
-from swarmlet.features.stacks.states import summarize_services
+from swarmlet.features.stacks.states import summarize_stack
 from swarmlet.features.stacks.variable_changes import find_undeployed_variables
-from swarmlet.features.volumes.core.health import describe_stall, find_stalled_stacks
+from swarmlet.features.volumes.core.health import find_stalled_stacks
 from swarmlet.model.activity import add_event
 from swarmlet.model.clone_purposes import find_reserved_purpose
 from swarmlet.model.ids import NAME_PATTERN, StackName
@@ -194,12 +193,8 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     clone = snapshot.state.clones.get(name)
     # The failure of a temporary clone is the result of its rehearsal or its test, and is reported there.
     troubled = None if snapshot.state.is_temporary_clone(name) else find_troubled_deployment(snapshot.state, name)
-    state, state_reason = summarize_services(services)
-    stalled_stacks = find_stalled_stacks(snapshot.reconcile_input, snapshot.state.volumes_of_stack(name))
-    if stalled_stacks and state is ServiceState.HEALTHY:
-        stalled = stalled_stacks[0]
-        state = ServiceState.DEGRADED
-        state_reason = f"Its {stalled.activity} waits, since {describe_stall(stalled.stall, snapshot.now)}."
+    stalls = find_stalled_stacks(snapshot.reconcile_input, snapshot.state.volumes_of_stack(name))
+    state, state_reason = summarize_stack(services, stalls, snapshot.now)
     return StackView.from_sources(
         stored.value,
         revision=stored.revision,
