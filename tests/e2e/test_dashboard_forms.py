@@ -1,8 +1,11 @@
 """The dashboard's forms and its phone layout, in Chromium on one agent with the process runtime."""
 
 import re
+import ssl
+import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +15,7 @@ from playwright.sync_api import Browser, Page, ViewportSize, expect
 from lab.cluster import Cluster, cluster, eventually
 from lab.dashboard import launch_browser, log_in, open_page
 from lab.forges import TOKEN, StandInForge
+from tests.features.ingress.test_certificate_routes import a_self_signed_pem
 from tests.system.test_dashboard import act, button, card, check_commands, check_disabled, check_page, row, state, visit
 
 pytestmark = pytest.mark.full
@@ -322,6 +326,30 @@ def test_error_is_shown_at_the_control_that_removes_it(lab: Cluster, browser: Br
         expect(card(page, "Repository")).to_contain_text("has no branch absent")
         expect(card(page, "Repository").locator(".notice")).not_to_contain_text(raw_text)
         lab.agents[0].request("DELETE", "/v1/stacks/typo/git?force=1")
+
+
+def test_repository_with_an_unknown_ca_names_that_cause(lab: Cluster, browser: Browser, tmp_path: Path) -> None:
+    (tmp_path / "server.pem").write_text(a_self_signed_pem("localhost"))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "server.pem")
+    with (
+        HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server,
+        open_dashboard(lab, browser, lab.token, "422") as page,
+    ):
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        visit(page, "stacks/private/git")
+        button(page, "Connect a repository").click()
+        dialog = page.get_by_role("dialog")
+        dialog.get_by_label(re.compile("^Repository")).fill(f"https://localhost:{server.server_port}/team/shop.git")
+
+        button(dialog, "Connect").click()
+
+        expect(dialog.get_by_role("alert")).to_contain_text("is from a CA that is not trusted")
+        expect(dialog.get_by_role("alert")).not_to_contain_text("--")
+        expect(dialog.get_by_label("Private CA")).to_have_attribute("aria-invalid", "true")
+        check_fits_phone(page)
+        server.shutdown()
 
 
 def test_mistyped_contact_address_is_corrected(page: Page, lab: Cluster) -> None:

@@ -163,6 +163,27 @@ def test_waiting_commit_is_named_before_its_branch_is_deployed_again(page: Page,
         agent.request("DELETE", "/v1/stacks/site/git?force=1")
 
 
+def test_rollback_says_that_pushes_are_ignored(page: Page, lab: Cluster, tmp_path: Path) -> None:
+    agent = lab.agents[0]
+    with closing(StandInForge(tmp_path)) as forge:
+        checkout = forge.check_out(tmp_path / "checkout")
+        checkout.push({"compose.yaml": compose()})
+        agent.request("PUT", "/v1/stacks/news/git", {"options": {"url": forge.url}, "token": TOKEN}, WITHIN_S)
+        wait_for(lab, "news", 1, "healthy")
+        checkout.push({"compose.yaml": compose("echo new; exec counter")})
+        agent.request("POST", "/v1/stacks/news/git/resume", {})
+        wait_for(lab, "news", 2, "healthy")
+        visit(page, "stacks/news")
+
+        act(page, "Roll back to 1")
+
+        wait_for(lab, "news", 3, "healthy")
+        visit(page, "stacks/news")
+        expect(page.locator("main")).to_contain_text("token-file has rolled it back, so pushes are ignored until")
+        check_both_widths(page)
+        agent.request("DELETE", "/v1/stacks/news/git?force=1")
+
+
 def test_release_is_promoted_to_a_new_stack_and_again_with_its_own_variables(page: Page, lab: Cluster) -> None:
     agent = lab.agents[0]
     dialog = page.get_by_role("dialog")

@@ -1,11 +1,14 @@
 """Restores from the dashboard, in Chromium on agents with the process runtime."""
 
 import re
+import socket
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from playwright.sync_api import expect
 
+from lab import backup_servers
 from lab.cluster import cluster, eventually
 from lab.dashboard import launch_browser
 from lab.volumes import read_marker, volumes_directory
@@ -109,3 +112,31 @@ def test_removed_stack_is_restored_from_its_volume_and_the_replaced_data_comes_b
             button(page.get_by_role("article", name=re.compile("^Data that .* replaced")), "Restore").click()
             confirm(2)
             assert locate_rows().read_text() == "tuesday"
+
+
+def test_repository_that_hangs_is_named_on_the_stack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if reason := backup_servers.why_no_s3():
+        pytest.skip(reason)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", backup_servers.ACCESS_KEY)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", backup_servers.SECRET_KEY)
+    source = tmp_path / "source"
+    source.mkdir()
+    (source / "rows").write_text("monday")
+    with cluster(1, "process") as lab, launch_browser() as browser:
+        lab.start()
+        agent = lab.agents[0]
+        with backup_servers.s3_server(tmp_path) as bucket:
+            agent.cli("backup", "repository", "set", "default", bucket)
+            agent.cli("volume", "import", "shop_data", str(source))
+            lab.deploy("shop", COMPOSE)
+            eventually("it has a backup", lambda: agent.get(VOLUME)["last_backup"], WITHIN_S)
+            eventually("that is tested", lambda: not agent.get("/v1/clones")["items"], WITHIN_S)
+
+        silent_address = ("127.0.0.1", urlsplit(bucket.removeprefix("s3:")).port)
+        with socket.create_server(silent_address), open_dashboard(lab, browser, lab.token) as page:
+            agent.cli("backup", "run", "shop", "--detach")
+            visit(page, "stacks/shop")
+
+            notice = "Its backup waits, since repository default has not responded for"
+            expect(page.locator("main")).to_contain_text(notice, timeout=2 * WITHIN_S * 1000)
+            check_both_widths(page)

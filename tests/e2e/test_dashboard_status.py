@@ -113,6 +113,17 @@ def test_events_name_each_change_and_its_author(page: Page, lab: Cluster) -> Non
     check_both_widths(page)
 
 
+def test_events_have_a_drain_and_its_end(page: Page, lab: Cluster) -> None:
+    lab.agents[0].request("PUT", "/v1/nodes/node1/drain", {})
+    lab.agents[0].request("PATCH", "/v1/nodes/node1", {"cordoned": False})
+
+    visit(page, "events")
+
+    for text in ("began to drain node node1", "ended the drain of node node1"):
+        expect(page.locator(".event", has_text=text)).to_have_count(1)
+    check_both_widths(page)
+
+
 def test_pasted_variables_reach_the_env_file_and_a_change_is_deployed_with_a_button(page: Page, lab: Cluster) -> None:
     dialog = page.get_by_role("dialog")
     visit(page, "stacks/bank/variables")

@@ -213,6 +213,25 @@ def test_deploy_anyway_stops_the_old_tasks_first_as_the_report_says(page: Page, 
     check_page(page)
 
 
+def test_restore_that_has_replaced_the_data_offers_no_cancel(page: Page, lab: Cluster) -> None:
+    agent = lab.agents[0]
+    check = "healthcheck: {test: [CMD-SHELL, 'test ! -e /data/slow$$RELEASE'], interval: 1s, start_period: 30m}"
+    lab.deploy("wait", compose(settings=check.replace("1s,", "1s, retries: 600,")))
+    visit(page, "stacks/wait")
+    expect(status(entry(page, 1))).to_have_text("healthy")
+    agent.cli("exec", "wait.web", "touch", "/data/slow1")
+    lab.deploy("wait", compose(release=2, settings=check))
+    expect(status(entry(page, 2))).to_have_text("healthy")
+
+    agent.cli("restore", "wait", "--before", "2", "--yes", "--detach")
+
+    visit(page, "stacks/wait/deployments/3")
+    expect(status(card(page, "Deployment 3"))).to_have_text("rolling out")
+    expect(button(page, "Cancel deployment")).to_have_count(0)
+    check_page(page)
+    agent.cli("stop", "wait")
+
+
 def test_staging_gets_the_sanitized_data_of_production(page: Page, lab: Cluster) -> None:
     def run_in(stack: str, script: str) -> str:
         return lab.agents[0].cli("exec", f"{stack}.web", "--", "sh", "-c", script).stdout.strip()

@@ -76,6 +76,13 @@ def test_updates_are_found_held_applied_and_unknown(page: Page, lab: Cluster, up
     expect(statuses).to_have_text(["held", "done"])
     expect(button(page, "Update")).to_have_count(0)
 
+    publish(upstream, "acme/notes:1.2", SERVE)
+    visit(page, "stacks/notes/updates")
+    act(page, "Check now")
+    button(row(page, "1.1 → 1.2"), "Update").click()
+    expect(page.get_by_role("dialog")).to_contain_text(re.compile("Deployment 3, requested by .*, is held"))
+    button(page.get_by_role("dialog"), "Cancel").click()
+
     upstream.stop()
     visit(page, "stacks/notes/updates")
     act(page, "Check now")
