@@ -123,6 +123,15 @@ class Orders(Site):
         files = json.loads(self.read("/orders"))
         return {number for number in numbers if files.get(str(number)) != str(number)}
 
+    def is_on_one_node(self) -> bool:
+        return len({volume.primary() for volume in self.volumes}) == 1
+
+    def describe_placement(self) -> str:
+        views = [self.cluster.alive()[0].get(f"/v1/volumes/{self.name}_{name}") for name in self.volume_names]
+        return ", ".join(
+            f"{view['name']} on {view['node']} {[copy['node'] for copy in view['copies']]}" for view in views
+        )
+
     def list_rows_without_files(self) -> set[str]:
         return {number for number, text in json.loads(self.read("/orders")).items() if text != number}
 
@@ -244,7 +253,10 @@ def test_no_acknowledged_write_is_lost(lab: Cluster, tmp_path: Path) -> None:
                 data.start_move(chance.choice(data.others()))
                 eventually("they are apart", lambda: len({v.primary() for v in on_mariadb.volumes}) == 2, WITHIN_S)
                 wait_until_protected(sites)
+            eventually("the orders' volumes share a node", orders.is_on_one_node, WITHIN_S)
+            wait_until_protected(sites)
             victim = choose_victim(lab, role, chance.choice(chance.choice(sites).volumes), chance)
+            placement = orders.describe_placement()
             with writing(sites, pause_s=0.01, awaits_responses=False):  # so that the fault meets rounds at every stage
                 orders.wait_for_writes(BURST_WRITE_COUNT)
                 began_at = time.monotonic()
@@ -266,9 +278,11 @@ def test_no_acknowledged_write_is_lost(lab: Cluster, tmp_path: Path) -> None:
                 numbers = set(site.acknowledged)
                 assert not site.list_lost(numbers - checked[site]), f"{site.name}, after the {fault} of the {role}"
                 checked[site] = numbers
-            assert not orders.list_rows_without_files()
+            story = f"{victim.name} was lost: {placement} -> {orders.describe_placement()}"
+            assert not orders.list_rows_without_files(), f"{story}\n{lab.alive()[0].cli('events').stdout}"
             write_count = sum(map(len, checked.values()))
-            print(f"{number}. {fault} of the {role}: writes after {took_s:.0f} s, {write_count} kept", flush=True)  # noqa: T201
+            outcome = f"writes after {took_s:.0f} s, {write_count} kept"
+            print(f"{number}. {fault} of the {role}: {outcome}; {story}", flush=True)  # noqa: T201
 
     for site in sites:
         assert not site.list_lost(set(site.acknowledged))

@@ -10,6 +10,7 @@ from msgspec import Struct
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.volumes.core.failover import find_automatic_target
 from swarmlet.features.volumes.core.operations import describe_operation
+from swarmlet.features.volumes.core.progress import find_awaited_database
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.disk_space import FULL_SHARE, NEARLY_FULL_SHARE, DiskSpace, Fullness
 from swarmlet.model.gated_volumes import list_promotable_nodes
@@ -180,7 +181,9 @@ def describe_progress(inputs: ReconcileInput, operation: VolumeOperation) -> str
     if operation.step is OperationStep.STOPPING:
         return f"waiting for its tasks on {source} to stop"
     if operation.kind is OperationKind.FAILOVER:
-        return f"promoting the copy on {target}"
+        database = find_awaited_database(inputs, operation)
+        is_waiting = database is not None and inputs.state.operation_of(database) is None
+        return f"promoting the copy on {target}" + (f" once {database.name} has failed over" if is_waiting else "")
     if operation.converts_database:
         return f"dumping, loading and comparing the database on {target}"
 

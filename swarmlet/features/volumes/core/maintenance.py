@@ -7,6 +7,7 @@ from itertools import chain
 from swarmlet._util.backoff import Backoff
 from swarmlet.features.volumes.core.operations import deleted_volumes, find_origins, start_operation
 from swarmlet.features.volumes.core.progress import Decisions
+from swarmlet.features.volumes.core.reunions import find_database_to_join
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, find_initializing_volumes, is_scratch_volume
 from swarmlet.model.volumes import CopyRole, OperationKind, Volume, VolumeClass, VolumeRef
@@ -139,14 +140,16 @@ def _is_draining(inputs: ReconcileInput, node: NodeId) -> bool:
 
 
 def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume], decisions: Decisions) -> bool:
-    """Start the move that a node's drain or a conversion to btrfs needs, and return whether a move was started."""
+    """Start the move that a drain, a failover or a conversion to btrfs needs, and return whether one was started."""
     state = inputs.state
     # A move would stop the services of a rehearsal or a test restore, and so falsify its result. A drain waits instead.
     if state.is_temporary_clone(volumes[0].stack):
         return False
     source = volumes[0].node
     is_leaving = _is_draining(inputs, source) and not immovable_reason(state, group)
-    if not is_leaving:
+    database = None if is_leaving else find_database_to_join(inputs, group, volumes)
+    is_conversion = not is_leaving and database is None
+    if is_conversion:
         # A drain moves the whole group, but a conversion concerns only the volumes that need it.
         services = [state.services[id_].value for id_ in group.services]
         declared_names = list_pending_conversions(state, services)
@@ -160,6 +163,8 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
     name = volumes[0].name
     failures = find_failures(state, OperationKind.MOVE, volumes[0])
     goal = f"leave {node_name(state, source)}" if is_leaving else "be converted to btrfs"
+    if database is not None:
+        goal = f"join volume {database.name}"
     if failures and inputs.now < failures[-1].step_since + MOVE_BACKOFF.delay_s(len(failures)):
         decisions.problems.append(f"volume {name} could not {goal}, which will be retried: {failures[-1].error}")
         return False
@@ -178,11 +183,14 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
             return False
         target = ranked[0]
         reason = f"{node_name(state, source)} is draining"
+    elif database is not None:
+        target = database.node
+        reason = f"a failover has separated it from {database.name}"
     else:
         target = source if failures else choose_conversion_node(inputs, VolumeUsage(state), volumes[0])
         reason = "it needs btrfs"
 
-    fields = {"target": target, "reason": reason, "converts_on_target": not is_leaving and target != source}
+    fields = {"target": target, "reason": reason, "converts_on_target": is_conversion and target != source}
     started = start_operation(state, OperationKind.MOVE, volumes, inputs.now, **fields)
     decisions.transactions.append(started.transaction)
     return True
@@ -219,19 +227,21 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
     state = inputs.state
     primary = volumes[0].node
     count = max(volume.options.replicas for volume in volumes) - 1  # the setting includes the primary
-    assigned = list(dict.fromkeys(chain.from_iterable(volume.replica_nodes for volume in volumes)))
+    # Companions choose from the same nodes by the same reports, so that they are still together after a failover.
+    joint_volumes = sorted([*volumes, *_list_companions_beside(inputs, group, volumes)], key=lambda volume: volume.name)
+    assigned = list(dict.fromkeys(chain.from_iterable(volume.replica_nodes for volume in joint_volumes)))
 
     # Keep the present replica nodes where possible, and prefer the nodes with the most up-to-date replicas.
     failing_count = 0
     healthy_nodes = []
     for node in assigned:
-        if any(_has_error(inputs, node, volume) for volume in volumes):
+        if any(_has_error(inputs, node, volume) for volume in joint_volumes):
             failing_count += 1
         elif _may_keep_replica(inputs, group, node) and not _is_draining(inputs, node):
             away_s = absence_s(inputs, node) or 0
             if away_s < REBUILD_AFTER_S or state.is_rebooting(node):
                 healthy_nodes.append(node)
-    healthy_nodes.sort(key=lambda node: -sum(_has_current_replica(inputs, node, volume) for volume in volumes))
+    healthy_nodes.sort(key=lambda node: -sum(_has_current_replica(inputs, node, volume) for volume in joint_volumes))
     chosen = healthy_nodes[:count]
 
     candidates = []
@@ -276,6 +286,21 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
         chosen.append(best)
         candidates.remove(best)
     return chosen
+
+
+def _list_companions_beside(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume]) -> list[Volume]:
+    """Return the companions on a group's node, unless any of them may not have a replica where another has one."""
+    state = inputs.state
+    companions = list_other_companions(state, volumes[0].stack, group)
+    companions = [companion for companion in companions if companion.node == volumes[0].node]
+    placements = {frozenset(volume.replica_nodes) for volume in (*volumes, *companions)}
+    if len(placements) == 1:
+        return companions
+    whole = VolumeUsage(state).group_of(volumes=[volume.name for volume in (*volumes, *companions)])
+    for node in frozenset().union(*placements) & state.nodes.keys():
+        if state.nodes[node].value.cordoned or not _may_keep_replica(inputs, whole, node):
+            return []
+    return companions
 
 
 def _may_keep_replica(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -> bool:

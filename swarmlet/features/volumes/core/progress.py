@@ -39,7 +39,15 @@ from swarmlet.model.volumes import (
 from swarmlet.workloads.controllers.dependency_status import ORDER_WAIT_S, map_dependents
 from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.volumes.data_nodes import is_available, is_lost, is_missing, live_report, node_name
+from swarmlet.workloads.controllers.volumes.companions import list_databases_of
+from swarmlet.workloads.controllers.volumes.data_nodes import (
+    has_role,
+    is_available,
+    is_lost,
+    is_missing,
+    live_report,
+    node_name,
+)
 from swarmlet.workloads.controllers.volumes.fencing import check_fencing
 
 RESPONSE_TIMEOUT_S = 120.0
@@ -106,6 +114,21 @@ def advance_jointly(inputs: ReconcileInput, operations: Sequence[VolumeOperation
             return None
         steps.append(step)
     return merge_all(steps, steps[0].reason)
+
+
+def find_awaited_database(inputs: ReconcileInput, failover: VolumeOperation) -> Volume | None:
+    """Return the lost database that must fail over before some files do.
+
+    Otherwise the primary could return in between, and its database would keep rows whose files no replica has got.
+    """
+    if failover.is_forced:
+        return None
+    for volume in volumes_of(inputs.state, failover):
+        for database in list_databases_of(inputs.state, volume):
+            is_intact = has_role(inputs, database.node, database, CopyRole.PRIMARY)
+            if database.node == failover.source and not is_intact:
+                return database
+    return None
 
 
 class _Progress:
@@ -228,7 +251,7 @@ class _Progress:
         is_primary_lost = is_lost(inputs, operation.source, grace_s)
         # Keep waiting, unless the primary is lost, or is up but reports all its data as missing.
         is_data_gone = is_primary_lost or all(is_missing(inputs, volume) for volume in self._volumes)
-        if not is_data_gone:
+        if not is_data_gone or find_awaited_database(inputs, operation):
             return None
 
         losses = {}

@@ -7,6 +7,7 @@ no replica has. On one node, both go back to their replicas together. Unlike a p
 from collections.abc import Iterable
 
 from swarmlet.model.databases import looks_like_database
+from swarmlet.model.gated_volumes import is_gated
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.revision_links import is_init_service
@@ -64,7 +65,10 @@ def choose_conversion_node(inputs: ReconcileInput, usage: VolumeUsage, volume: V
     state = inputs.state
     group = usage.group_of(volumes=(volume.name,))
     others = list_other_companions(state, volume.stack, group)
-    if not others or state.active_feature_level < GATHERING_LEVEL or not _may_move_unasked(state, group):
+    # A volume that is not converted would have to stay behind.
+    converted_names = list_pending_conversions(state, [state.services[id_].value for id_ in group.services])
+    stays_partly = any(name in state.volumes and name not in converted_names for name in group.volumes)
+    if not others or stays_partly:
         return volume.node
 
     # Volumes that need no conversion stay in any case. Otherwise a database stays, and the rest comes to it.
@@ -75,12 +79,21 @@ def choose_conversion_node(inputs: ReconcileInput, usage: VolumeUsage, volume: V
         key=lambda other: (other.volume_class is VolumeClass.LOCAL, other.name not in database_names, other.name),
     )
     node = find_destination(state, anchor)
-    if node == volume.node or not is_available(inputs, node):
-        return volume.node
+    return node if node != volume.node and may_join(inputs, usage, group, others, node) else volume.node
+
+
+def may_join(
+    inputs: ReconcileInput, usage: VolumeUsage, group: PlacementGroup, companions: Iterable[Volume], node: NodeId
+) -> bool:
+    """Return whether a group may be moved unasked to the node of its companions."""
+    state = inputs.state
+    if state.active_feature_level < GATHERING_LEVEL or not is_available(inputs, node):
+        return False
+    if not _may_move_unasked(state, group):
+        return False
     # The group alone is checked for its anti-affinities. All together are checked for room, as they may move at once.
-    whole = usage.group_of(volumes=[other.name for other in companions])
-    is_refused = find_refusals(inputs, group)[node] or find_refusals(inputs, whole)[node]
-    return volume.node if is_refused else node
+    whole = usage.group_of(volumes=[*group.volumes, *(companion.name for companion in companions)])
+    return not (find_refusals(inputs, group)[node] or find_refusals(inputs, whole)[node])
 
 
 def list_file_volumes(state: ClusterState, volume: Volume) -> list[Volume]:
@@ -97,6 +110,17 @@ def list_file_volumes(state: ClusterState, volume: Volume) -> list[Volume]:
     return [other for other in others if other.stack == volume.stack]
 
 
+def list_databases_of(state: ClusterState, volume: Volume) -> list[Volume]:
+    """Return the gated volumes of the databases whose rows may name the files of a gated volume."""
+    if not is_gated(state, volume):
+        return []
+    names = sorted(_list_database_volumes(state, volume.stack))
+    databases = [state.volumes[name].value for name in names if name in state.volumes]
+    return [
+        database for database in databases if is_gated(state, database) and volume in list_file_volumes(state, database)
+    ]
+
+
 def _list_database_volumes(state: ClusterState, stack: StackName) -> set[str]:
     names = set[str]()
     for service in list_services(state, stack):
@@ -106,13 +130,10 @@ def _list_database_volumes(state: ClusterState, stack: StackName) -> set[str]:
 
 
 def _may_move_unasked(state: ClusterState, group: PlacementGroup) -> bool:
-    """Return whether a group can be converted elsewhere, and nothing suggests that it is on its node on purpose."""
+    """Return whether a group can be moved, and nothing suggests that it is on its node on purpose."""
     services = [state.services[id_].value for id_ in group.services]
     has_preference = any(
         service.spec.placement.preferences or service.spec.placement.affinities for service in services
     )
-    # A volume that is not converted would have to stay behind.
-    converted_names = list_pending_conversions(state, services)
-    stays_partly = any(name in state.volumes and name not in converted_names for name in group.volumes)
     is_on_host_ports = bool(build_group_request(state, group).host_ports)
-    return not (immovable_reason(state, group) or has_preference or stays_partly or is_on_host_ports)
+    return not (immovable_reason(state, group) or has_preference or is_on_host_ports)

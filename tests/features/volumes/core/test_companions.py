@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.features.volumes.core.failover import start_failovers
 from swarmlet.features.volumes.core.maintenance import maintain_volumes
-from swarmlet.features.volumes.core.operations import build_step, build_success
+from swarmlet.features.volumes.core.operations import build_step, build_success, start_operation
 from swarmlet.features.volumes.core.progress import SHARED_OUTAGE_WAIT_S, Decisions, advance_operations
 from swarmlet.model.gated_volumes import has_only_routes
 from swarmlet.model.observed import Liveness
@@ -12,7 +12,7 @@ from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.service.placement import Placement, ServiceAffinity
 from swarmlet.model.spec import VolumeMode
-from swarmlet.model.volumes import OperationStep, VolumeClass, VolumeOptions
+from swarmlet.model.volumes import OperationKind, OperationStep, VolumeClass, VolumeOptions
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack
 from tests.workloads.controllers.volume_builders import VOLUME, deploy, on, report, stateful, volume, where
@@ -219,3 +219,142 @@ def test_volumes_fail_over_to_one_node_although_each_is_newest_on_another():
     decide(cluster, start_failovers)
 
     assert len(set(list_targets(cluster))) == 1
+
+
+def start_with_replicas(replica_indexes=(0, 0), **app_fields):
+    """Return a cluster whose volumes are on one node, that node, and the others. The indexes place the replicas."""
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    deploy(cluster, *describe_shop(VolumeOptions(replicas=2), **app_fields))
+    primary, _ = list_nodes(cluster)
+    others = sorted(set(cluster.nodes) - {primary})
+    for name, index in zip(NAMES, replica_indexes, strict=True):
+        nodes = (others[index],)
+        assert cluster.commit(cluster.state.volumes[name].build_update(replica_nodes=nodes, synced_replicas=nodes))
+        report(cluster, others[index], name, role="replica")
+    return cluster, primary, others
+
+
+@pytest.mark.parametrize("replica_indexes", [(0, 1), (1, 0)])
+def test_replicas_that_have_drifted_apart_come_together_and_none_is_dropped_before(replica_indexes):
+    cluster, _, _ = start_with_replicas(replica_indexes)
+    report_primaries(cluster)
+    earlier = {name: set(volume(cluster, name).replica_nodes) for name in NAMES}
+
+    decide(cluster, maintain_volumes)
+    assert all(earlier[name] <= set(volume(cluster, name).replica_nodes) for name in NAMES)
+    for name in NAMES:
+        for node in volume(cluster, name).replica_nodes:
+            report(cluster, node, name, role="replica")
+    decide(cluster, maintain_volumes)
+
+    [(_node,)] = {volume(cluster, name).replica_nodes for name in NAMES}
+
+
+def test_replica_that_fails_takes_that_of_the_other_volume_along():
+    cluster, _, (first, second) = start_with_replicas()
+    report_primaries(cluster)
+    report(cluster, first, "web_files", role="replica", error="no space left")
+
+    decide(cluster, maintain_volumes)
+
+    assert [volume(cluster, name).replica_nodes[0] for name in NAMES] == [second, second]
+
+
+def lose_primary(cluster, primary):
+    cluster.set_liveness(primary, Liveness.DEAD)
+    cluster.settle()
+    cluster.leap(100)
+    decide(cluster, start_failovers)
+
+
+def finalize(cluster, name):
+    operation = cluster.state.operation_of(volume(cluster, name))
+    assert cluster.commit(build_step(cluster.state, operation, OperationStep.FINALIZING, cluster.now))
+    fields = {"operation": operation.id, "completed_step": "finalizing", "replica_age_s": 40}
+    report(cluster, operation.target, name, role="replica", **fields)
+    decide(cluster, advance_operations)
+
+
+def bring_back(cluster, node):
+    cluster.set_liveness(node, Liveness.ALIVE)
+    cluster.settle()
+    for name in NAMES:
+        report(cluster, volume(cluster, name).node, name, role="primary")
+    decide(cluster, advance_operations)
+
+
+def test_files_fail_over_only_after_their_database():
+    cluster, primary, (replica, _) = start_with_replicas()
+    lose_primary(cluster, primary)
+
+    finalize(cluster, "web_files")
+    assert list_nodes(cluster) == [primary, primary]
+    finalize(cluster, "web_rows")
+    decide(cluster, advance_operations)
+
+    assert list_nodes(cluster) == [replica, replica]
+
+
+def test_database_that_returns_finds_its_files():
+    cluster, primary, _ = start_with_replicas()
+    lose_primary(cluster, primary)
+    finalize(cluster, "web_files")
+
+    bring_back(cluster, primary)
+
+    assert list_nodes(cluster) == [primary, primary]
+
+
+@pytest.mark.parametrize("has_failed_over_before", [False, True])
+def test_files_follow_a_database_that_has_failed_over_alone(has_failed_over_before):
+    cluster, primary, (replica, other) = start_with_replicas()
+    if has_failed_over_before:
+        lose_primary(cluster, primary)
+        for name in NAMES:
+            finalize(cluster, name)
+        bring_back(cluster, primary)
+        primary, replica = replica, other
+        for name in NAMES:
+            assert cluster.commit(
+                cluster.state.volumes[name].build_update(replica_nodes=(other,), synced_replicas=(other,))
+            )
+            report(cluster, other, name, role="replica")
+    lose_primary(cluster, primary)
+    finalize(cluster, "web_rows")
+    bring_back(cluster, primary)
+    assert list_nodes(cluster) == [replica, primary]
+
+    decide(cluster, maintain_volumes)
+
+    assert cluster.state.operation_of(volume(cluster, "web_files")).target == replica
+    assert cluster.state.operation_of(volume(cluster, "web_rows")) is None
+
+
+def test_files_join_their_database_after_a_failover_to_two_nodes():
+    cluster, primary, others = start_with_replicas((0, 1))
+    lose_primary(cluster, primary)
+    for name in NAMES:
+        finalize(cluster, name)
+    assert list_nodes(cluster) == others
+    report_primaries(cluster)
+
+    decide(cluster, maintain_volumes)
+
+    assert cluster.state.operation_of(volume(cluster, "web_files")).target == others[0]
+
+
+def test_files_that_a_person_has_moved_away_stay():
+    cluster, primary, _ = start_with_replicas()
+    lose_primary(cluster, primary)
+    for name in NAMES:
+        finalize(cluster, name)
+    bring_back(cluster, primary)
+    files = volume(cluster, "web_files")
+    move = start_operation(cluster.state, OperationKind.MOVE, [files], cluster.now, target=primary)
+    assert cluster.commit(move.transaction)
+    assert cluster.commit(build_success(cluster.state, move.operation, cluster.now))
+    report_primaries(cluster)
+
+    decide(cluster, maintain_volumes)
+
+    assert cluster.state.operation_of(volume(cluster, "web_files")) is None
