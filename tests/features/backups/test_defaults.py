@@ -9,7 +9,7 @@ from swarmlet.features.volumes.core.requests import build_database_conversion
 from swarmlet.model.backups import BackupPolicy, BackupRequest, Retention
 from swarmlet.model.ids import service_id
 from swarmlet.model.transaction import build_write
-from swarmlet.model.volumes import OperationStep, VolumeOptions
+from swarmlet.model.volumes import OperationStep, RestoreSource, RestoreSourceKind, VolumeOptions
 from tests.features.backups.support import (
     DATA,
     B,
@@ -203,5 +203,20 @@ def test_another_database_is_expected_after_a_conversion() -> None:
     sim.state = sim.state.after(build_write(origin, None))
 
     back_up_databases(sim, "second")
+
+    assert problems(sim) == ""
+
+
+@pytest.mark.parametrize(("is_refresh", "size_bytes"), [(True, LARGE_BYTES // 100), (False, LARGE_BYTES)])
+def test_another_database_is_expected_after_the_restore_of_a_snapshot(is_refresh: bool, size_bytes: int) -> None:
+    sim = default_cluster()
+    back_up_databases(sim, "first")
+    operation = build_database_conversion(sim.inputs, DATA).operation
+    earlier = tuple(ref.model_copy(update={"epoch": ref.epoch - 1}) for ref in operation.volumes)
+    source = RestoreSource(kind=RestoreSourceKind.SNAPSHOT, origins={DATA: earlier[0]} if is_refresh else {})
+    fields = {"volumes": earlier, "step": OperationStep.DONE, "step_since": sim.now + 1, "restore_from": source}
+    sim.state = sim.state.after(build_write(operation.model_copy(update=fields), None))
+
+    report(sim, start_run(sim), size_bytes=size_bytes, database_ids=("second",))
 
     assert problems(sim) == ""

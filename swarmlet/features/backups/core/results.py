@@ -33,7 +33,7 @@ from swarmlet.model.quantities import format_size, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.model.volume_claims import writes_to
-from swarmlet.model.volumes import OperationKind, Volume
+from swarmlet.model.volumes import OperationKind, RestoreSourceKind, Volume, VolumeOperation
 
 SHRINK_FACTOR = 3
 """A backup is suspect if the previous one was this many times as large."""
@@ -205,8 +205,7 @@ def build_success(state: ClusterState, parts: RunParts, now: float) -> Transacti
         name = stored.value.name
         record = stored.value.model_copy(update={"keep": keep})
         origin = origins.get(backups[name].volume_id)
-        converted_at = origin.step_since if origin and origin.converts_database else 0.0
-        warning = _check_content(record, part, backups[name], empty_volumes, converted_at, has_policy=has_policy)
+        warning = _check_content(record, part, backups[name], empty_volumes, origin, has_policy=has_policy)
         records[name] = _add_backup(record, part, backups[name], warning, now)
 
     expired_ids = _select_expired_ids(state, records, BackupSet(run.id, stack, taken_at, backups), volumes)
@@ -303,13 +302,14 @@ def _check_content(
     run: BackupRun,
     new_backup: Backup,
     empty_volumes: Mapping[VolumeId, ServiceId],
-    converted_at: float,
+    origin: VolumeOperation | None,
     *,
     has_policy: bool,
 ) -> str:
     """Return a warning if a new backup is suspiciously empty or small or has a new database, or else an empty string.
 
     Without a policy the volume may be unused, so one that has always been empty is not suspect.
+    `origin` is the operation that began the volume's present epoch.
     """
     # Find the backup to compare with. Suspect backups are skipped, since otherwise a second small backup would
     # clear the warning. A run that a user requested does not skip them, and thereby confirms the change.
@@ -322,13 +322,17 @@ def _check_content(
     writer = empty_volumes.get(new_backup.volume_id)
     if writer and has_policy:
         return f"it is empty, although {writer} runs: if that has written any data, check where"
-    # A conversion makes a new, compact database, and has compared it with the old one.
-    if previous is None or previous.created_at < converted_at:
+    if previous is None:
+        return ""
+    restore = origin.restore_from if origin and previous.created_at < origin.step_since else None
+    # A conversion makes a compact database, and has compared it with the old one. A refresh brings another stack's.
+    if restore and (restore.kind is RestoreSourceKind.CONVERSION or restore.origins):
         return ""
 
     confirmation = f"if that is right, confirm it with 'swarmlet backup run {record.stack}'"
     # A restore may bring back an earlier database, or load a dump into a new one.
-    former_ids = previous.manifest.database_ids if previous.created_at > record.restored_at else ()
+    is_restored = restore is not None or previous.created_at <= record.restored_at
+    former_ids = () if is_restored else previous.manifest.database_ids
     new_ids = new_backup.manifest.database_ids
     if former_ids and not set(new_ids).issubset(former_ids):
         since = format_time(previous.created_at)
