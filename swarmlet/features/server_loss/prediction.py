@@ -7,6 +7,7 @@ real scheduler. Only a report from a live node counts as a ready task or as a re
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from itertools import chain
 from math import inf
 from typing import NamedTuple
 
@@ -24,7 +25,7 @@ from swarmlet.model.volume_claims import PlacementGroup, is_scratch_volume, writ
 from swarmlet.model.volumes import CopyRole, Volume, VolumeClass
 from swarmlet.model.voting import majority
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.volumes.companions import list_file_volumes
+from swarmlet.workloads.controllers.volumes.companions import list_databases_of, list_file_volumes
 from swarmlet.workloads.controllers.volumes.data_nodes import (
     build_group_request,
     group_volumes_on_node,
@@ -279,10 +280,24 @@ def _recover(
         else:
             failover.obstacle = Cause(Weakness.NO_PLACE, request.service)
 
+    for failover in _list_waiting_for_databases(inputs, failovers):
+        waits_s |= dict.fromkeys(failover.group.services, inf)
+
     # The next server's loss is predicted from the same cluster.
     for placement in placements:
         capacity.release(placement.node, placement.request)
     return waits_s
+
+
+def _list_waiting_for_databases(inputs: ReconcileInput, failovers: Sequence[_Failover]) -> Iterator[_Failover]:
+    """Yield the failovers of files whose database is on the same server, and cannot fail over."""
+    stuck_names = set[str]()
+    for failover in failovers:
+        stuck_names.update(failover.group.volumes if failover.obstacle else ())
+    for failover in failovers if stuck_names else ():
+        databases = chain.from_iterable(list_databases_of(inputs.state, volume) for volume in failover.volumes)
+        if any(database.name in stuck_names for database in databases):
+            yield failover
 
 
 def _find_write_loss(inputs: ReconcileInput, volume: Volume) -> WriteLoss:

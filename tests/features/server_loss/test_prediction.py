@@ -1,9 +1,12 @@
 """The predicted loss of a server. Each stack starts on n2, of three voters."""
 
+from math import inf
+
 import pytest
 from msgspec.structs import replace
 
 from swarmlet.features.server_loss.outcomes import LostWrites, Outage, Weakness
+from swarmlet.features.server_loss.prediction import predict_losses
 from swarmlet.features.server_loss.schema import StackLossView
 from swarmlet.features.server_loss.views import build_loss_views
 from swarmlet.model.backups import VolumeBackups
@@ -165,6 +168,17 @@ def test_files_away_from_their_database_are_named_with_the_move(database_node: s
     is_apart = database_node == "n1"
     assert ("may keep rows whose files are lost" in view.summary) is is_apart
     assert ("'swarmlet volume move web_data n1'" in view.next_step) is is_apart
+
+
+def test_files_wait_for_a_database_that_cannot_fail_over() -> None:
+    database = stateful(LOGS, name="postgres", volume_options={"web_logs": VolumeOptions(replicas=2)})
+    cluster = replicated(database)
+    add_replica(cluster, "web_logs", is_in_sync=False)
+    inputs = ReconcileInput(cluster.state, cluster.observed, cluster.now, voters=frozenset(cluster.nodes))
+
+    worst, *_ = predict_losses(inputs)["web"]
+
+    assert list(worst.downtime_s.values()) == [inf, inf]
 
 
 def test_while_the_primary_is_away_its_replica_is_the_last_copy() -> None:
