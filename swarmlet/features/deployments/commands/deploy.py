@@ -304,6 +304,7 @@ def _print_plan(stack: str, reply: DeployReply) -> None:
         ]
         for line in (*format_volume_changes(volumes, reply.sent_paths), *format_saved_files(reply.saved_files)):
             print(line)
+        sys.stdout.flush()  # or a log would get these lines only with the outcome
     for line in format_risks(risk for risk in reply.risks if risk.approved_by):
         print(line, file=sys.stderr)
 

@@ -107,7 +107,7 @@ def restore(
     ] = "",
     sanitize: Annotated[
         str | None,
-        typer.Option(metavar="'SERVICE COMMAND'", help="With --into: remove personal data with this command first."),
+        typer.Option(metavar="'SERVICE COMMAND'", help="With --into: remove personal data first, in a new container."),
     ] = None,
     volume: Annotated[
         str,

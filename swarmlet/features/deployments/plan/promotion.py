@@ -196,7 +196,7 @@ class Promotion:
         origin = {"promoted_from": self.promoted.stack, "promoted_number": self.promoted.number}
         return deployment.model_copy(update=origin)
 
-    def list_notes(self) -> list[str]:
+    def list_notes(self, parsed: "ParsedStack") -> list[str]:
         """Return the sentences that name the release, and what the stack does not get of it."""
         source = self.promoted.stack
         commit = f" (commit {self.promoted.commit[:8]})" if self.promoted.commit else ""
@@ -210,7 +210,27 @@ class Promotion:
         notes = [note]
         if unpinned_names := sorted(self.promoted.services.keys() - self._index_pinned_images().keys()):
             notes.append(f"{source} has no digest for {format_name_list(unpinned_names)}, so only the name is taken.")
+        if missing_names := self._list_missing_variables(parsed):
+            cause = f"{self._stack} has no value for {format_name_list(missing_names)}"
+            remedy = f"If it needs one, run 'swarmlet env set --stack {self._stack}' and deploy again."
+            notes.append(f"{cause}, which the services of {source} get from an env file. {remedy}")
         return notes
+
+    def _list_missing_variables(self, parsed: "ParsedStack") -> list[str]:
+        """Return the variables that only the other stack's env files have. No Compose file says which are needed."""
+        from swarmlet.compose.stored_env_file import is_project_env_file
+        from swarmlet.compose.tree.env_file import outline_env_file
+
+        deployed = self._theirs.project.stored_variables
+        missing_names = set[str]()
+        for use in parsed.variable_use.env_files:
+            if use.service not in parsed.services:
+                continue
+            names = set(outline_env_file(self._theirs.files.get(use.path, "")))
+            if deployed and is_project_env_file(use.path):
+                names.update(deployed.env_file_names)
+            missing_names |= names - parsed.services[use.service].template.environment.keys()
+        return sorted(missing_names)
 
     def _is_built(self, spec: ServiceSpec) -> bool:
         # An agent loads the parser only with its first deploy.

@@ -46,7 +46,7 @@ async def promote_deployment(call: Call[PromotionRequest]) -> DeployReply:
     if reply.missing_bundles:
         path = BundleRequest.from_key(min(reply.missing_bundles)).path
         raise refuse(stack, f"The cluster lacks the files of {path}. Deploy {stack} from its project once")
-    reply.notes = promotion.list_notes()
+    reply.notes = promotion.list_notes(parsed)
     return reply
 
 

@@ -185,6 +185,18 @@ async def test_value_that_only_staging_has_is_never_taken(shop, old, new):
     assert shop.state.current_deployment("shop").value.number == 1
 
 
+async def test_variable_that_only_the_env_file_of_staging_has_is_named(shop):
+    await shop.run("env set --stack staging TITLE=Staging MAIL=fake")
+    await shop.run("env set --stack shop MAIL=real")
+    compose = COMPOSE.replace("configs: [settings]", "configs: [settings]\n    env_file: .env")
+    await deploy(shop, "staging", "2", {"compose.yaml": compose})
+
+    output = await shop.run(PROMOTE)
+
+    assert "shop has no value for TITLE, which the services of staging get from an env file" in output
+    assert "TITLE" not in get_template(shop, "shop.web").environment
+
+
 async def test_new_stack_takes_its_stored_variables(cluster):
     node = Node(id=cluster.agent.node_id, name="node1", status=NodeStatus.UP, status_since=0.0)
     await cluster.submit(build_write(node, None))
