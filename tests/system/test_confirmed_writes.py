@@ -132,8 +132,9 @@ class Orders(Site):
             f"{view['name']} on {view['node']} {[copy['node'] for copy in view['copies']]}" for view in views
         )
 
-    def list_rows_without_files(self) -> set[str]:
-        return {number for number, text in json.loads(self.read("/orders")).items() if text != number}
+    def list_rows_without_files(self) -> dict[str, str | None]:
+        """Return what each such row has in place of its file's content. None stands for no file."""
+        return {number: text for number, text in json.loads(self.read("/orders")).items() if text != number}
 
 
 class Gitea(Site):

@@ -22,7 +22,11 @@ def run(statement, *values):
 
 @app.put("/orders/<int:number>")
 def add_order(number):
-    (UPLOADS / str(number)).write_bytes(request.get_data())
+    content = request.get_data()
+    # Under gunicorn, Flask takes the end of a connection for the end of the body.
+    if len(content) < (request.content_length or 0):
+        return "the upload is incomplete", 400
+    (UPLOADS / str(number)).write_bytes(content)
     run("INSERT INTO orders VALUES (%s) RETURNING number", number)
     return ""
 
