@@ -182,8 +182,9 @@ def describe_progress(inputs: ReconcileInput, operation: VolumeOperation) -> str
         return f"waiting for its tasks on {source} to stop"
     if operation.kind is OperationKind.FAILOVER:
         database = find_awaited_database(inputs, operation)
-        is_waiting = database is not None and inputs.state.operation_of(database) is None
-        return f"promoting the copy on {target}" + (f" once {database.name} has failed over" if is_waiting else "")
+        if database is not None and inputs.state.operation_of(database) is None:
+            return f"promoting the copy on {target} once {database.name} has failed over"
+        return f"promoting the copy on {target}"
     if operation.converts_database:
         return f"dumping, loading and comparing the database on {target}"
 
