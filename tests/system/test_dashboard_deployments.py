@@ -219,7 +219,7 @@ def test_restore_that_has_replaced_the_data_offers_no_cancel(page: Page, lab: Cl
     lab.deploy("wait", compose(settings=check.replace("1s,", "1s, retries: 600,")))
     visit(page, "stacks/wait")
     expect(status(entry(page, 1))).to_have_text("healthy")
-    agent.cli("exec", "wait.web", "touch", "/data/slow1")
+    agent.cli("exec", "wait.web", "--", "sh", "-c", "echo >/data/slow1")
     lab.deploy("wait", compose(release=2, settings=check))
     expect(status(entry(page, 2))).to_have_text("healthy")
 

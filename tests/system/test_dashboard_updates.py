@@ -86,7 +86,7 @@ def test_updates_are_found_held_applied_and_unknown(page: Page, lab: Cluster, up
     upstream.stop()
     visit(page, "stacks/notes/updates")
     act(page, "Check now")
-    expect(statuses).to_have_text(["held", "unknown", "done"])
+    expect(statuses).to_have_text(["held", "available", "unknown", "done"])
     visit(page, "updates")
     expect(button(row(page, "unknown"), "Check now")).to_be_visible()
     check_page(page)
