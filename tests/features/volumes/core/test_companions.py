@@ -221,10 +221,10 @@ def test_volumes_fail_over_to_one_node_although_each_is_newest_on_another():
     assert len(set(list_targets(cluster))) == 1
 
 
-def start_with_replicas(replica_indexes=(0, 0), **app_fields):
+def start_with_replicas(replica_indexes=(0, 0)):
     """Return a cluster whose volumes are on one node, that node, and the others. The indexes place the replicas."""
     cluster = FakeCluster.of("n1", "n2", "n3")
-    deploy(cluster, *describe_shop(VolumeOptions(replicas=2), **app_fields))
+    deploy(cluster, *describe_shop(VolumeOptions(replicas=2)))
     primary, _ = list_nodes(cluster)
     others = sorted(set(cluster.nodes) - {primary})
     for name, index in zip(NAMES, replica_indexes, strict=True):
