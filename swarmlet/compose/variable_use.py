@@ -31,6 +31,8 @@ class VariableUse:
     env_files: tuple[EnvFileUse, ...] = ()
     of_builds: dict[str, BuildVariables] = field(default_factory=dict)
     """By service."""
+    names_outside_builds: frozenset[str] = frozenset()
+    """If a service is built, the variables in the values of anything but `build` sections."""
 
     @property
     def blanks(self) -> list[AbsentVariable]:
@@ -54,7 +56,11 @@ def describe_variable_use(tree: Node | None, services: Services, context: ParseC
     absent = [variable for variable in context.diagnostics.absent_variables if variable.name != PREVIEW_HOST_VARIABLE]
     if absent and isinstance(tree, Mapping):
         absent = _assign_to_services(absent, tree, context.inputs.profiles)
-    return VariableUse(tuple(absent), tuple(env_files), of_builds)
+    names_outside_builds = set[str]()
+    if of_builds and isinstance(tree, Mapping):
+        for place in _list_places_outside_builds(tree):
+            names_outside_builds.update(context.diagnostics.variables_by_place.get(place, ()))
+    return VariableUse(tuple(absent), tuple(env_files), of_builds, frozenset(names_outside_builds))
 
 
 def _list_build_variables(build: BuildFields, context: ParseContext) -> BuildVariables:
@@ -63,6 +69,20 @@ def _list_build_variables(build: BuildFields, context: ParseContext) -> BuildVar
     for place in _list_places(build.node):
         names.update(context.diagnostics.variables_by_place.get(place, ()))
     return BuildVariables(names, build.node.place)
+
+
+def _list_places_outside_builds(tree: Mapping) -> Iterable[SourceLocation]:
+    for section in tree.entries:
+        if section.key == "services" and isinstance(section.value, Mapping):
+            for service in section.value.entries:
+                yield from _list_places(service.value, except_key="build")
+        elif not _is_foreign_extension(section.key):
+            yield from _list_places(section.value)
+
+
+def _is_foreign_extension(key: str) -> bool:
+    """Return whether a top-level key has an effect only through aliases."""
+    return key.startswith("x-") and key != "x-swarmlet"
 
 
 def _assign_to_services(
@@ -80,7 +100,7 @@ def _assign_to_services(
                     continue
                 for place in _list_places(service.value):
                     services_by_place[place].add(service.key)
-        elif section.key.startswith("x-") and section.key != "x-swarmlet":
+        elif _is_foreign_extension(section.key):
             unused_places.update(_list_places(section.value))
         else:
             for place in _list_places(section.value):

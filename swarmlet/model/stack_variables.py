@@ -37,7 +37,8 @@ class StackVariables(StoredModel, key=STACK_VARIABLES + "{stack}"):
     has used a stored value, so these names keep the next deploy from falling back to a default. So do those of a
     source that was too large to store, or was removed with its stack."""
     waivers: dict[PublicName, int] = Field(default_factory=dict)
-    """The variables that a deploy may go without, each with the number of the deployment that it must follow."""
+    """The variables that a deploy may go without, each with the number of the deployment that it must follow. A
+    promotion disregards the number."""
 
 
 class DeployedVariables(FrozenModel):

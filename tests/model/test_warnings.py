@@ -47,7 +47,7 @@ REASONS = {
     WarningKind.LABEL_FILE_VARIABLES: "The labels get values that Compose would leave empty.",
     WarningKind.UNSET_VARIABLE: "A deploy refuses it, unless the stack already runs without that value.",
     WarningKind.UNUSED_STORED_VARIABLES: "The service keeps the environment that it runs with.",
-    WarningKind.UNBUILT_VARIABLES: "The service keeps its image, and the variables stay listed as not deployed.",
+    WarningKind.UNBUILT_VARIABLES: "Only builds read them, and they stay listed as not deployed. Any other is refused.",
     WarningKind.CAPABILITIES_OF_USER: "The file asks for these capabilities, and the policy limits them.",
     WarningKind.DOMAIN_NAME: "Only the output of `hostname -f` differs.",
     WarningKind.HOST_NETWORK_NAME: "The name stays the same, so the program keeps finding its data.",

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Collection, Iterator, Mapping
+from operator import itemgetter
 
 from msgspec import json
 
@@ -38,6 +39,12 @@ def list_waived_names(state: ClusterState, stack: StackName) -> set[str]:
     current = state.current_deployment(stack)
     numbers = {current.value.number, current.value.rollback_to or None} if current else {0}
     return {name for name, number in stored.value.waivers.items() if number in numbers}
+
+
+def list_ever_waived_names(state: ClusterState, stack: StackName) -> set[str]:
+    """Return the variables that a user has let the stack go without at some time, and has not set since."""
+    stored = state.tables[STACK_VARIABLES].objects.get(stack)
+    return set(stored.value.waivers) if stored else set()
 
 
 def decrypt_variables(state: ClusterState, vault: Vault, stack: StackName) -> dict[str, str]:
@@ -153,7 +160,12 @@ def build_variables_change(
         unset_names += [name for name in changes if old_values.get(name) and not new_values.get(name)]
     unset_names = [name for name in unset_names if not new_values.get(name) and name not in waived]
     current = state.current_deployment(stack)
+    # A waiver that is used up still counts for promotions.
+    old_waivers = stored.value.waivers if stored else {}
+    waivers = {name: number for name, number in old_waivers.items() if name not in updated_names}
     waived_names = sorted((old_waived_names - updated_names).union(waived))
+    waivers |= dict.fromkeys(waived_names, current.value.number if current else 0)
+    newest_waivers = sorted(waivers.items(), key=itemgetter(1))[-VARIABLES_MAX:]
 
     data_key_transaction, encrypt = vault.prepare_encryption(state)
     ciphertext = encrypt(plaintext) if new_values else None
@@ -166,7 +178,7 @@ def build_variables_change(
         values=ciphertext,
         changed_at=now,
         unset_names=tuple(unset_names[-VARIABLES_MAX:]),
-        waivers=dict.fromkeys(waived_names[:VARIABLES_MAX], current.value.number if current else 0),
+        waivers=dict(newest_waivers),
     )
     write = build_write(variables, stored, f"change {format_name_list(changed_names)} of {stack}")
     return write.merge(data_key_transaction), changed_names

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.deployments.plan.stored_variables import outline_deployed_env_file
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import STACKS
 from swarmlet.model.quantities import format_name_list
@@ -67,6 +68,16 @@ def remember_variables(state: ClusterState, stack: StackName, request: DeployReq
     return build_names_record(state, stack, _list_names_with_values(request.variables) | indirect_names)
 
 
+def strip_comments(text: str) -> str:
+    """Return a Compose file or an env file without the lines that are only a comment."""
+    return _COMMENT_LINE.sub("", text)
+
+
+def join_arguments(arguments: list[str]) -> str:
+    """Return the arguments of a command in a message, as far as it shows them."""
+    return " ".join(arguments[:NAMES_SHOWN_MAX])
+
+
 class _Comparison:
     """The variables of a request, and those of the stack's current deployment."""
 
@@ -110,7 +121,7 @@ class _Comparison:
             return blanks
         earlier_names = set[str]()
         for text in self._source.files.values():
-            for bare_name, braced_name in _PLAIN_REFERENCE.findall(_COMMENT_LINE.sub("", text)):
+            for bare_name, braced_name in _PLAIN_REFERENCE.findall(strip_comments(text)):
                 earlier_names.add(bare_name or braced_name)
         running_services = {"", *self._current.services}
         return [blank for blank in blanks if blank.name not in earlier_names or blank.service not in running_services]
@@ -134,14 +145,9 @@ class _Comparison:
 
     def _compare_env_file(self, path: str, allows_deleted_lines: bool) -> set[str]:
         """Return the variables to which an env file may no longer give the value that it gave."""
-        from swarmlet.compose.stored_env_file import format_stand_in, is_project_env_file
         from swarmlet.compose.tree.env_file import outline_env_file
 
-        earlier_text = self._source.files.get(path, "")
-        deployed = self._source.project.stored_variables
-        if deployed and deployed.env_file_names and is_project_env_file(path):
-            earlier_text = format_stand_in(deployed.env_file_names)
-        earlier_lines = outline_env_file(earlier_text)
+        earlier_lines = outline_deployed_env_file(self._source, path)
         lines = outline_env_file(self._request.files.get(path, ""))
         # A list of bare names, which stands in for a missing `.env`, is no edit of that file.
         is_edit = allows_deleted_lines and any(lines.values())
@@ -170,14 +176,14 @@ def _refuse_loss(stack: StackName, names: list[str]) -> AdmissionRefusal:
     message = (
         f"stack {stack} would lose the values of {format_name_list(names, NAMES_SHOWN_MAX)}, which its files use but "
         f"which are now unset or empty. Set them again, as with 'swarmlet env set --stack {stack} --file .env'. "
-        f"To go without them, run 'swarmlet env unset --stack {stack} --use-default {_join_arguments(names)}'."
+        f"To go without them, run 'swarmlet env unset --stack {stack} --use-default {join_arguments(names)}'."
     )
     return AdmissionRefusal(RULE, STACKS + stack, message)
 
 
 def _refuse_blanks(stack: StackName, blanks: list["AbsentVariable"]) -> AdmissionRefusal:
     names = list(dict.fromkeys(blank.name for blank in blanks))
-    assignments = _join_arguments([f"{name}=" for name in names])
+    assignments = join_arguments([f"{name}=" for name in names])
     message = (
         f"stack {stack} needs a value for {format_name_list(names, NAMES_SHOWN_MAX)}, which its files use without a "
         f"default. Set each in .env or with 'swarmlet env set --stack {stack} {assignments}', where nothing after the "
@@ -186,6 +192,3 @@ def _refuse_blanks(stack: StackName, blanks: list["AbsentVariable"]) -> Admissio
     place = blanks[0].place
     return AdmissionRefusal(RULE, STACKS + stack, message).with_position(place.filename, place.line, place.column)
 
-
-def _join_arguments(arguments: list[str]) -> str:
-    return " ".join(arguments[:NAMES_SHOWN_MAX])

@@ -17,6 +17,7 @@ from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.deployments.plan.edits import Origin, load_mounted_values
+from swarmlet.features.deployments.plan.promoted_variables import PromotedVariables
 from swarmlet.features.deployments.plan.removed_files import read_fingerprint, read_index
 from swarmlet.features.images.catalog.changes import build_copy, build_tag
 from swarmlet.features.images.catalog.queries import require_manifest
@@ -34,7 +35,7 @@ from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.encryption.sources import StackSource, decrypt_source, load_current_source
-from swarmlet.workloads.encryption.variables import list_variable_names
+from swarmlet.workloads.encryption.variables import decrypt_variables, list_ever_waived_names, list_variable_names
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
@@ -169,6 +170,14 @@ class Promotion:
                 remedy = f"If a variable names the image, set it with 'swarmlet env set --stack {self._stack}'"
                 raise refuse(self._stack, f"{cause}. {remedy}")
 
+    def require_fitting_variables(self, parsed: "ParsedStack") -> None:
+        """Raise `AdmissionError` if the stack lacks a variable of the release, or the images have other values."""
+        stored_values = decrypt_variables(self._state, self._vault, self._stack)
+        variables = PromotedVariables(self._theirs, self._own, stored_values, parsed)
+        objections = variables.list_objections(self.promoted.stack, list_ever_waived_names(self._state, self._stack))
+        if objections:
+            raise AdmissionError(*(_build_refusal(self._stack, objection) for objection in objections))
+
     def list_pushed_digests(self) -> set[str]:
         """Return the digests of the images that the stack may lack until `build_copies` is committed."""
         return {image.digest for image in self._index_pushed_images().values()}
@@ -196,7 +205,7 @@ class Promotion:
         origin = {"promoted_from": self.promoted.stack, "promoted_number": self.promoted.number}
         return deployment.model_copy(update=origin)
 
-    def list_notes(self, parsed: "ParsedStack") -> list[str]:
+    def list_notes(self) -> list[str]:
         """Return the sentences that name the release, and what the stack does not get of it."""
         source = self.promoted.stack
         commit = f" (commit {self.promoted.commit[:8]})" if self.promoted.commit else ""
@@ -210,27 +219,7 @@ class Promotion:
         notes = [note]
         if unpinned_names := sorted(self.promoted.services.keys() - self._index_pinned_images().keys()):
             notes.append(f"{source} has no digest for {format_name_list(unpinned_names)}, so only the name is taken.")
-        if missing_names := self._list_missing_variables(parsed):
-            cause = f"{self._stack} has no value for {format_name_list(missing_names)}"
-            remedy = f"If it needs one, run 'swarmlet env set --stack {self._stack}' and deploy again."
-            notes.append(f"{cause}, which the services of {source} get from an env file. {remedy}")
         return notes
-
-    def _list_missing_variables(self, parsed: "ParsedStack") -> list[str]:
-        """Return the variables that only the other stack's env files have. No Compose file says which are needed."""
-        from swarmlet.compose.stored_env_file import is_project_env_file
-        from swarmlet.compose.tree.env_file import outline_env_file
-
-        deployed = self._theirs.project.stored_variables
-        missing_names = set[str]()
-        for use in parsed.variable_use.env_files:
-            if use.service not in parsed.services:
-                continue
-            names = set(outline_env_file(self._theirs.files.get(use.path, "")))
-            if deployed and is_project_env_file(use.path):
-                names.update(deployed.env_file_names)
-            missing_names |= names - parsed.services[use.service].template.environment.keys()
-        return sorted(missing_names)
 
     def _is_built(self, spec: ServiceSpec) -> bool:
         # An agent loads the parser only with its first deploy.
@@ -286,7 +275,11 @@ class Promotion:
 
 def refuse(stack: str, message: str) -> AdmissionError:
     """Return the error for a promotion that has changed nothing."""
-    return AdmissionError(AdmissionRefusal(RULE, STACKS + stack, message, RefusalKind.CONFLICT))
+    return AdmissionError(_build_refusal(stack, message))
+
+
+def _build_refusal(stack: str, message: str) -> AdmissionRefusal:
+    return AdmissionRefusal(RULE, STACKS + stack, message, RefusalKind.CONFLICT)
 
 
 def _list_merged_names(source: StackSource) -> list[str]:

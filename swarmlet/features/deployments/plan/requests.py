@@ -85,6 +85,7 @@ async def parse_request(agent: AgentContext, stack: StackName, inputs: Inputs) -
         parsed, certificates = await parse_files(files)
     if agent.consensus.replica.state.is_copy(stack):
         certificates = ()  # they are for the parent's hosts
+    variables.require_one_value(parsed)
     parsed = variables.add_warnings(parsed, is_withheld=is_withheld)
     deployed = variables.describe(parsed, is_withheld=is_withheld)
     return ParsedRequest(request, principal, parsed, files, certificates, {**kept, **secrets}, kept.keys(), deployed)

@@ -2,7 +2,8 @@
 
 - Only a request without a `.env` gets the stand-in, and only stored variables are in it.
 - A source never has the stand-in, so that an edit gets the variables that are stored by then.
-- An edit builds nothing, so its record keeps the earlier values of the variables that builds read.
+- An edit builds nothing, so its record keeps the earlier values of the variables that builds read. It is refused if the
+  stack would then run with both values of such a variable.
 - A stack that runs without its optional `.env` although it has variables stays like that until one of them changes,
   because an unchanged deploy must replace no task.
 """
@@ -16,6 +17,7 @@ from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.ids import StackName
 from swarmlet.model.images import NO_BUILD_DIGEST
+from swarmlet.model.objects import STACKS
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.stack_variables import (
     BOOKKEEPING_VARIABLES,
@@ -26,12 +28,14 @@ from swarmlet.model.stack_variables import (
 )
 from swarmlet.model.state import ClusterState
 from swarmlet.model.warnings import WarningKind
+from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.encryption.sources import StackSource, load_current_source
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
     from swarmlet.compose.parse_context import ComposeWarning, EnvFileUse
 
+RULE = "unbuilt-variables"
 _MENTION = re.compile(r"(?m)^[^#\n]*(?<![\w-])\.env(?![\w.-])")
 
 
@@ -83,6 +87,17 @@ class StoredVariables:
         has_read_it = any(_MENTION.search(text) for text in self._source.compose_files.values())
         changed_at = self._state.tables[STACK_VARIABLES].objects[self._stack].value.changed_at
         return has_read_it and changed_at <= current.value.created_at
+
+    def require_one_value(self, parsed: "ParsedStack") -> None:
+        """Raise `AdmissionError` if an edit would apply a change that an image lacks."""
+        applied_names = set(parsed.variable_use.names_outside_builds)
+        for spec in parsed.services.values():
+            applied_names.update(spec.template.environment)
+        for service, names in self._find_unbuilt(parsed).items():
+            if split_names := sorted(applied_names.intersection(names)):
+                cause = f"The image of {service} was built before the change of {format_name_list(split_names)}"
+                message = f"{cause}, and this deploy builds nothing. Deploy {self._stack} from its project first"
+                raise AdmissionError(AdmissionRefusal(RULE, STACKS + self._stack, message, RefusalKind.CONFLICT))
 
     def add_warnings(self, parsed: "ParsedStack", *, is_withheld: bool) -> "ParsedStack":
         """Return a parsed stack with a warning for each service that goes without stored variables."""
@@ -154,14 +169,22 @@ class StoredVariables:
     def _list_earlier_names(self) -> set[str]:
         """Return the variables in the current deployment's `.env`, or in its stand-in."""
         from swarmlet.compose.stored_env_file import is_project_env_file
-        from swarmlet.compose.tree.env_file import outline_env_file
 
-        deployed = self._source.project.stored_variables
-        names = set(deployed.env_file_names if deployed else ())
-        for path, text in self._source.files.items():
-            if is_project_env_file(path):
-                names.update(outline_env_file(text))
+        names = set[str]()
+        for path in filter(is_project_env_file, {".env", *self._source.files}):
+            names.update(outline_deployed_env_file(self._source, path))
         return names
+
+
+def outline_deployed_env_file(source: StackSource, path: str) -> dict[str, bool | None]:
+    """Return `outline_env_file` of a deployment's env file, or of the stored variables that have stood in for it."""
+    from swarmlet.compose.stored_env_file import is_project_env_file
+    from swarmlet.compose.tree.env_file import outline_env_file
+
+    deployed = source.project.stored_variables
+    if deployed and deployed.env_file_names and is_project_env_file(path):
+        return dict.fromkeys(deployed.env_file_names)
+    return outline_env_file(source.files.get(path, ""))
 
 
 def has_same_files(old: StackSource, new: StackSource) -> bool:

@@ -40,13 +40,14 @@ async def promote_deployment(call: Call[PromotionRequest]) -> DeployReply:
     planner = await _load_planner(call, stack, promotion)
     parsed = planner.parsed_stack
     promotion.require_same_images(parsed)
+    await run_in_deploy_thread(promotion.require_fitting_variables, parsed)
     if not call.is_dry_run:
         await call.commit(lambda latest: promotion.build_copies(latest, parsed, call.now()))
     reply = await submit_deployment(call, planner, promotion)
     if reply.missing_bundles:
         path = BundleRequest.from_key(min(reply.missing_bundles)).path
         raise refuse(stack, f"The cluster lacks the files of {path}. Deploy {stack} from its project once")
-    reply.notes = promotion.list_notes(parsed)
+    reply.notes = promotion.list_notes()
     return reply
 
 

@@ -198,7 +198,7 @@ async def _end_with_plan(call: Call, planner: Planner, promotion: Promotion | No
         plan.request.mounted_files.sent,
         risks=build_risk_views(deployment),
         saved_files=plan.saved_files,
-        notes=promotion.list_notes(planner.parsed_stack) if promotion else (),
+        notes=promotion.list_notes() if promotion else (),
         reveals=request.reveals,
     )
 

@@ -65,6 +65,10 @@ async def deploy(cluster, stack, version, files=None, options="", status=Deploym
     variables = {"TOKEN": f"{stack}-token", "SITE": f"{stack}.example.org"} | environment
     output = await cluster.run(f"deploy {stack} --detach --no-build {options}", **variables)
     assert "FAILED" not in output
+    await conclude(cluster, stack, status)
+
+
+async def conclude(cluster, stack, status=DeploymentStatus.HEALTHY):
     stored = cluster.state.current_deployment(stack)
     await cluster.submit(build_write(stored.value.with_status(status, cluster.agent.clocks.now()), stored))
 
@@ -185,16 +189,60 @@ async def test_value_that_only_staging_has_is_never_taken(shop, old, new):
     assert shop.state.current_deployment("shop").value.number == 1
 
 
-async def test_variable_that_only_the_env_file_of_staging_has_is_named(shop):
-    await shop.run("env set --stack staging TITLE=Staging MAIL=fake")
+@pytest.mark.parametrize(
+    "setting", ["env_file: .env", "environment: [TITLE]", "environment: {HEADING: '${TITLE:-changeme}'}"]
+)
+async def test_variable_that_only_staging_has_is_refused_until_it_is_set_or_waived(shop, setting):
+    await shop.run("env set --stack staging TITLE=secret-title MAIL=fake EMPTY=")
     await shop.run("env set --stack shop MAIL=real")
-    compose = COMPOSE.replace("configs: [settings]", "configs: [settings]\n    env_file: .env")
+    compose = COMPOSE.replace("configs: [settings]", f"configs: [settings]\n    {setting}")
     await deploy(shop, "staging", "2", {"compose.yaml": compose})
 
     output = await shop.run(PROMOTE)
 
-    assert "shop has no value for TITLE, which the services of staging get from an env file" in output
-    assert "TITLE" not in get_template(shop, "shop.web").environment
+    assert output.startswith("FAILED") and "shop has no value for TITLE, unlike staging" in output
+    assert "secret-title" not in output and shop.state.current_deployment("shop").value.number == 1
+
+    await shop.run("env unset --stack shop --use-default TITLE")
+    for version in ("3", "4"):
+        await deploy(shop, "staging", version, {"compose.yaml": compose})
+        await shop.run(f"env set --stack shop MAIL=real{version}")
+        assert "FAILED" not in await shop.run(PROMOTE)
+        await conclude(shop, "shop")
+    assert "secret-title" not in str(get_template(shop, "shop.web").environment)
+
+
+async def test_default_that_the_stack_already_runs_with_is_kept(shop):
+    files = {"compose.yaml": COMPOSE.replace("RELEASE: one", "LEVEL: '${LEVEL:-info}'")}
+    await deploy(shop, "shop", "1", files)
+    await deploy(shop, "staging", "2", files, LEVEL="debug")
+
+    assert "FAILED" not in await shop.run(PROMOTE)
+    assert get_template(shop, "shop.web").environment["LEVEL"] == "info"
+
+
+@pytest.mark.parametrize("arguments", ["[API]", "{URL: 'https://${API:-}'}"])
+async def test_image_that_was_built_with_a_value_of_staging_is_refused(shop, arguments):
+    files = {"compose.yaml": COMPOSE.replace("build: ./app", f"build: {{context: ./app, args: {arguments}}}")}
+    await shop.run("env set --stack staging API=staging-api")
+    await shop.run("env set --stack shop API=real-api")
+    await deploy(shop, "staging", "2", files)
+
+    output = await shop.run(PROMOTE)
+
+    assert output.startswith("FAILED") and "built with other values of API than shop has" in output
+    assert "-api" not in output
+    await shop.run("env set --stack shop API=staging-api")
+    assert "FAILED" not in await shop.run(PROMOTE)
+
+
+async def test_own_release_is_refused_after_a_change_that_its_image_lacks(shop):
+    await shop.run("env set --stack shop API=old")
+    files = {"compose.yaml": COMPOSE.replace("build: ./app", "build: {context: ./app, args: [API]}")}
+    await deploy(shop, "shop", "2", files)
+    await shop.run("env set --stack shop API=new")
+
+    assert "built with other values of API" in await shop.run("deploy shop --from shop --detach")
 
 
 async def test_new_stack_takes_its_stored_variables(cluster):

@@ -242,3 +242,21 @@ async def test_a_variable_of_a_build_waits_for_a_deploy_that_builds(
     reply = await deploy(cluster, compose, built=built)
     assert await list_changes(cluster) == {}
     assert not any("not built again" in warning for warning in reply["warnings"])
+
+
+@pytest.mark.parametrize("use", ["command: ['$A']", "environment: [A]", "env_file: .env"])
+async def test_edit_that_would_run_with_two_values_of_a_variable_is_refused(cluster: Cluster, use: str) -> None:
+    compose = a_stack(use).replace("image: web:1", "build: {args: [A]}")
+    built = {"web": f"sha256:{'1' * 64}"}
+    image = ImageManifest(
+        repository="swarmlet.internal/shop/web", digest=built["web"], media_type="image", size_bytes=1, created_at=0
+    )
+    await cluster.submit(build_write(image, None))
+    await store(cluster, A="1")
+    await deploy(cluster, compose, built=built)
+    await store(cluster, A="2")
+
+    reply = await redeploy(cluster)
+
+    assert "The image of web was built before the change of A" in reply.get("detail", "")
+    assert cluster.state.current_deployment(SHOP).value.number == 1
