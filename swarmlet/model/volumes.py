@@ -106,6 +106,12 @@ class DataLoss(FrozenModel):
     spares_confirmed_writes: bool = False
     """Whether the promoted replica had every write that the ingress had acknowledged."""
 
+    def has_same_cause(self, other: "DataLoss | None") -> bool:
+        """Return whether another volume's failover was away from the same node during the same outage."""
+        if other is None or other.former_node != self.former_node:
+            return False
+        return other.since <= self.until and self.since <= other.until
+
 
 class Delivery(FrozenModel):
     """The result of merging a project's relative directory into its volume. The counts are of files and links."""

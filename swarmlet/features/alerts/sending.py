@@ -113,7 +113,7 @@ class AlertNotification(Struct, frozen=True):
     def body(self) -> str:
         """The message text: summary, likely cause and suggested command."""
         if self.resolved_at is not None:
-            return f"Resolved: {self.summary}"
+            return f"This is over. The alert was: {self.summary}"
         if self.status == SUCCEEDED:
             return self.summary
         return "\n".join((self.summary, *([f"Cause: {self.verdict}"] if self.verdict else []), f"Next: {self.command}"))

@@ -7,6 +7,7 @@ task writes only while its deployment still has the status for which it was star
 import asyncio
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from math import inf
 
 import structlog
@@ -251,6 +252,9 @@ class Driver:
             pass  # the deployment has left this stage meanwhile
         except (SwarmletError, TimeoutError) as error:
             log.info("deployment_interrupted", stack=background.deployment.stack, error=str(error))
+            cause = background.redact(str(error)) or "a step has timed out"
+            with suppress(SwarmletError, TimeoutError):
+                await background.log(LineKind.PROGRESS, f"interrupted: {cause}")
             await asyncio.sleep(RETRY_PAUSE_S)
         finally:
             watch.has_background_work = False

@@ -67,11 +67,13 @@ class RehearsalClone(TemporaryClone):
         """Begin to clone the stack, in place of the deployment's earlier clone. A control is not a new attempt."""
         if len(self.name) > NAME_CHARACTERS_MAX:
             raise Obstacle(f"The name {self._stack} is too long for a clone's name. Use a shorter one.")
+        attempt_counts = []
 
         async def build(state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
             earlier = stored.value.rehearsal
             assert earlier is not None
             attempts = earlier.attempts + 1 if is_attempt else earlier.attempts
+            attempt_counts.append(attempts)
             if attempts > REHEARSAL_ATTEMPTS_MAX:
                 cause = f"It was interrupted {REHEARSAL_ATTEMPTS_MAX} times."
                 raise Obstacle(f"{cause} Try again when the cluster keeps its leader and its nodes.")
@@ -84,6 +86,10 @@ class RehearsalClone(TemporaryClone):
             return clone.merge(transaction)
 
         await self._background.commit(build)
+        if is_attempt and attempt_counts[-1] > 1:
+            attempt = f"attempt {attempt_counts[-1]} of {REHEARSAL_ATTEMPTS_MAX}"
+            cause = "a new leader, a timeout or unavailable data has ended the last one"
+            await self._background.log(LineKind.PROGRESS, f"starting over with {attempt}, since {cause}")
         await self._background.log(LineKind.PROGRESS, f"cloning {self.record.parent} as {self.name}")
 
     async def restart_changing_services(self, kept_ids: Collection[str]) -> str:

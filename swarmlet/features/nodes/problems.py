@@ -11,13 +11,19 @@ from typing import NamedTuple
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.schema.services import ServiceState, ServiceView
 from swarmlet.features.nodes.schema.cluster import OutageView
-from swarmlet.features.volumes.core.health import FaultKind, VolumeFault, describe_diverged_data, find_faults
+from swarmlet.features.volumes.core.health import (
+    FaultKind,
+    VolumeFault,
+    describe_diverged_data,
+    describe_lost_writes,
+    find_faults,
+)
 from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
-from swarmlet.model.quantities import format_name_list, format_time
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.volumes import DataLoss, Volume, VolumeClass
 from swarmlet.workloads.controllers.absences import (
     NAMES_SHOWN_MAX,
@@ -192,19 +198,7 @@ def _advise_on_volumes(faults: Mapping[str, VolumeFault | None]) -> str:
 
 
 def _describe_failover(former_node: str, failover: _Failover) -> str:
-    sentences = []
-    if failover.losses:
-        losses = failover.losses.values()
-        noun = "Volume" if len(losses) == 1 else "Volumes"
-        subject = f"{noun} {_format_names(list(failover.losses))} failed over from {former_node}"
-        since = format_time(min(loss.since for loss in losses), "second")
-        if all(loss.spares_confirmed_writes for loss in losses):
-            sentences.append(f"{subject} with every write that the ingress had acknowledged.")
-            sentences.append(f"Other writes since {since}, such as those of background work, may be lost.")
-        else:
-            lost_s = max(loss.until - loss.since for loss in losses)
-            sentences.append(f"{subject} and lost up to {lost_s:.0f} s of writes, from {since} on.")
-
+    sentences = [describe_lost_writes(former_node, failover.losses)] if failover.losses else []
     descriptions = list(chain.from_iterable(failover.divergences.values()))
     if len(descriptions) == 1:
         sentences += descriptions

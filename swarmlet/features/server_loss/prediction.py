@@ -25,7 +25,7 @@ from swarmlet.model.volume_claims import PlacementGroup, is_scratch_volume, writ
 from swarmlet.model.volumes import CopyRole, Volume, VolumeClass
 from swarmlet.model.voting import majority
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.volumes.companions import list_databases_of, list_file_volumes
+from swarmlet.workloads.controllers.volumes.companions import list_databases_of
 from swarmlet.workloads.controllers.volumes.data_nodes import (
     build_group_request,
     group_volumes_on_node,
@@ -172,9 +172,9 @@ def _list_separated_files(inputs: ReconcileInput, stack: StackName, node: NodeId
     """Yield a cause for each gated volume on a node whose files a gated database on another node may name."""
     state = inputs.state
     gated = [volume for volume in state.volumes_of_stack(stack) if is_gated(state, volume)]
-    for database in gated if len({volume.node for volume in gated}) > 1 else ():
-        for volume in list_file_volumes(state, database):
-            if volume in gated and volume.node == node != database.node:
+    for volume in gated if len({volume.node for volume in gated}) > 1 else ():
+        for database in list_databases_of(state, volume) if volume.node == node else ():
+            if database.node != node:
                 yield Cause(Weakness.APART, f"{volume.name} {node_name(state, database.node)}")
 
 

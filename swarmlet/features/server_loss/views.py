@@ -6,11 +6,12 @@ from math import inf
 
 from swarmlet.features.backup_records.records import repositories_of
 from swarmlet.features.backup_records.schedules import advise_destination
+from swarmlet.features.server_loss.impact import is_serving
 from swarmlet.features.server_loss.outcomes import LostWrites, Outage, Weakness
 from swarmlet.features.server_loss.prediction import ServerLoss, predict_losses
 from swarmlet.features.server_loss.schema import ServerLossView, StackLossView
 from swarmlet.model.dns_names import DNS_NAMES, find_domain
-from swarmlet.model.ids import StackName
+from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration, format_name_list
 from swarmlet.model.revision_links import is_init_service
@@ -68,8 +69,8 @@ def _build_view(
 def _build_server_view(inputs: ReconcileInput, services: Sequence[Service], loss: ServerLoss) -> ServerLossView:
     dependents = list[str]()
     for service in services:
-        is_serving = service.id not in loss.downtime_s and not is_init_service(service.spec) and not service.spec.job
-        if is_serving and any(other.id in loss.downtime_s for other in find_dependencies(inputs.state, [service])):
+        is_running = service.id not in loss.downtime_s and not is_init_service(service.spec) and not service.spec.job
+        if is_running and any(other.id in loss.downtime_s for other in find_dependencies(inputs.state, [service])):
             dependents.append(service.id)
 
     node = node_name(inputs.state, loss.node)
@@ -80,6 +81,8 @@ def _build_server_view(inputs: ReconcileInput, services: Sequence[Service], loss
         outage = f"no service of {services[0].stack} is down"
     elif loss.outage is Outage.TEMPORARY:
         outage = f"{subject} for about {format_duration(round(downtime_s))} plus the time to start"
+    elif is_available(inputs, loss.node) and not any(_is_up(inputs, name) for name in names):
+        outage = f"{format_name_list(names)}, not ready even now, cannot start until it returns"
     else:
         outage = f"{subject} until it returns"
     if dependents:
@@ -100,6 +103,10 @@ def _build_server_view(inputs: ReconcileInput, services: Sequence[Service], loss
         weakness=loss.cause.weakness if loss.cause else None,
         summary=summary,
     )
+
+
+def _is_up(inputs: ReconcileInput, service: ServiceId) -> bool:
+    return any(is_serving(inputs, task.value) for task in inputs.state.tasks_of(service))
 
 
 def _describe_lost_writes(inputs: ReconcileInput, loss: ServerLoss) -> str:

@@ -39,6 +39,14 @@ async def test_a_webhook_gets_json_with_its_token(webhook: Webhook) -> None:
     assert (got.body["verdict"], got.body["text"]) == ("no memory", f"[prod] critical: crash-loop a.b\n{BODY}")
 
 
+async def test_a_resolution_does_not_state_the_fault_as_present(webhook: Webhook) -> None:
+    resolution = replace(ALERT, status="resolved", resolved_at=9.0)
+
+    await send_notification(LOOPBACK_RULES, ReceiverAddress(**webhook.address), resolution)
+
+    assert webhook.posts[0].body["text"].endswith("This is over. The alert was: it loops…")
+
+
 async def test_a_webhooks_text_has_no_mention_or_link_and_its_data_is_exact(webhook: Webhook) -> None:
     quote = "<!channel> @everyone <@U012AB3CD> <https://example.org/x|Reset> [Log in](https://example.org/x)"
 

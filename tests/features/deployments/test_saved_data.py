@@ -23,7 +23,7 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.updates import ImageUpdate
-from swarmlet.model.volumes import CopyReport, CopyRole, SnapshotInfo
+from swarmlet.model.volumes import CopyReport, CopyRole, DataLoss, SnapshotInfo
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
 from swarmlet.workloads.controllers.stacks.lifecycle import ACTIVATED_KEPT_MAX
@@ -341,6 +341,21 @@ def test_diverged_data_is_listed_and_reported_until_it_is_restored(cluster: Rest
     cluster.restore(Selector(id=point.id))
 
     assert (cluster.epochs(), list_reminders()) == ({DATA: 2, DB: 2}, [])
+
+
+@pytest.mark.parametrize(("earlier_s", "expected"), [(0.2, [{DATA, DB}]), (600, [{DATA}, {DB}])])
+def test_diverged_data_of_one_outage_is_one_point(cluster: RestoringCluster, earlier_s, expected) -> None:
+    for name, until in ((DB, cluster.now - earlier_s), (DATA, cluster.now)):
+        stored = cluster.state.volumes[name]
+        loss = DataLoss(since=until - 14, until=until, former_node=NodeId("n1"))
+        cluster.commit(stored.build_update(last_loss=loss))
+        info = SnapshotInfo(name="diverged-epoch-0", created_at=until - 14, epoch=stored.value.epoch - 1, set_id=name)
+        cluster.snapshots[name][info.name] = NodeId("n1"), info
+    cluster.run(2)
+
+    points = list_restore_points(cluster.inputs, STACK)
+
+    assert [set(point.volumes) for point in points if point.kind == "diverged"] == expected
 
 
 @pytest.mark.parametrize("has_failed", [False, True])

@@ -12,7 +12,7 @@ from swarmlet.features.server_loss.views import build_loss_views
 from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.dns_names import DnsName
 from swarmlet.model.ids import NO_NODE, NodeId, StackName
-from swarmlet.model.observed import FloatingIpStatus, Liveness
+from swarmlet.model.observed import FloatingIpStatus, Liveness, Phase
 from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.spec import DependencyCondition, ServiceMode, ServiceSpec
 from swarmlet.model.transaction import build_write
@@ -136,6 +136,13 @@ def test_only_a_backup_on_another_server_or_off_site_counts(holders: list[str], 
     add_backups(cluster, *holders)
 
     assert (f"since the last backup, {age} ago" if age else "no backup is elsewhere") in predict(cluster).summary
+
+
+def test_service_that_is_down_now_is_not_said_to_go_down() -> None:
+    cluster = deployed(stateful())
+    cluster.publish(cluster.tasks()[0], Phase.EXITED, exit_code=1)
+
+    assert predict(cluster).line.startswith("If n2 is lost, web.app, not ready even now, cannot start until it returns")
 
 
 def test_doubtful_backup_does_not_count() -> None:

@@ -2,10 +2,18 @@
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from swarmlet.features.alerts.core.cluster_rules import LONG_HOLD_S, SHORT_HOLD_S, AlertContext
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
 from swarmlet.features.volumes.core.disks import ShortDisk, describe_disk
-from swarmlet.features.volumes.core.health import FaultKind, VolumeFault, find_faults
+from swarmlet.features.volumes.core.health import (
+    FaultKind,
+    VolumeFault,
+    describe_lost_writes,
+    find_faults,
+    list_joint_losses,
+)
 from swarmlet.model.alerts import AlertRule
 from swarmlet.model.gated_volumes import has_only_routes
 from swarmlet.model.volume_claims import VolumeUsage
@@ -71,6 +79,14 @@ def _build_conditions(context: AlertContext, volume: Volume, fault: VolumeFault)
         case FaultKind.CANNOT_FAIL_OVER:
             yield build(AlertRule.VOLUME_UNDER_REPLICATED, REPLICATION_HOLD_S, dedup_key=fault.kind)
         case FaultKind.WRITES_LOST if volume.last_loss and context.now - volume.last_loss.until < LOSS_ALERT_S:
-            loss = volume.last_loss
-            is_critical = not (loss.spares_confirmed_writes and has_only_routes(context.state, volume.stack))
-            yield build(AlertRule.VOLUME_FAILOVER, 0.0, is_critical=is_critical, dedup_key=f"{loss.until:.0f}")
+            # The volumes that a stack has lost with one node are one alert, whose subject is the first of them.
+            losses = list_joint_losses(context.state, volume)
+            first = context.state.volumes[next(iter(losses))].value
+            if first.name != volume.name and next(iter(list_joint_losses(context.state, first))) == first.name:
+                return
+            is_spared = all(loss.spares_confirmed_writes for loss in losses.values())
+            is_critical = not (is_spared and has_only_routes(context.state, volume.stack))
+            dedup_key = f"{volume.last_loss.until:.0f}"
+            condition = build(AlertRule.VOLUME_FAILOVER, 0.0, is_critical=is_critical, dedup_key=dedup_key)
+            summary = describe_lost_writes(context.node_name(volume.last_loss.former_node), losses)
+            yield replace(condition, summary=summary)

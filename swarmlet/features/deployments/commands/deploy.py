@@ -154,8 +154,9 @@ def deploy(
     if rehearse:
         intent.rehearsal = "first" if apply else "only"
 
-    # A rehearsal takes minutes, and the output of its check is a result.
-    progress = ProgressPrinter(is_quiet=not rehearse)
+    # A rehearsal takes minutes, and the output of its check is a result. A pipeline's log needs only the report.
+    is_routine = not rehearse or (apply and not check_command and not sys.stdout.isatty())
+    progress = ProgressPrinter(is_quiet=is_routine)
     HEARTBEAT.slow_down()
     if source:
         if files or profile or remote or no_build or pull or commit:

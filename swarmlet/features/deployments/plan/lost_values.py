@@ -191,4 +191,3 @@ def _refuse_blanks(stack: StackName, blanks: list["AbsentVariable"]) -> Admissio
     )
     place = blanks[0].place
     return AdmissionRefusal(RULE, STACKS + stack, message).with_position(place.filename, place.line, place.column)
-

@@ -22,6 +22,7 @@ from swarmlet.features.backup_records.records import (
     records_of,
     repositories_of,
 )
+from swarmlet.features.volumes.core.health import list_joint_losses
 from swarmlet.model.backups import Backup, VolumeBackups
 from swarmlet.model.deployments import (
     LAST_RELEASE_ID,
@@ -454,11 +455,24 @@ def _list_unrecorded_snapshots(
                 continue
             # The replaced data of one operation has a name for each volume's epoch, but one set id.
             id_ = f"{kind}-{info.set_id or f'{volume.id}-{info.epoch}'}" if kind in SET_ASIDE_KINDS else info.name
+            if kind is RestorePointKind.DIVERGED and _is_from_last_failover(volume, node, info):
+                # Each service's volumes fail over by an operation of their own, but a database needs its uploads.
+                first_loss = next(iter(list_joint_losses(state, volume).values()))
+                id_ = f"{kind}-{node_name(state, node)}-{first_loss.until:.0f}"
             point = points.setdefault(id_, RestorePoint(id_, history.stack, kind, info.created_at, {}, None))
             point.volumes.setdefault(volume.name, SavedVolume(info.name, node, may_lack_writes=info.may_lack_writes))
             if kind is RestorePointKind.DIVERGED:  # each volume is dated by its own last write
                 points[id_] = point._replace(taken_at=max(point.taken_at, info.created_at))
     return [_with_code_of_its_time(point, history) for point in points.values()]
+
+
+def _is_from_last_failover(volume: Volume, node: NodeId, info: SnapshotInfo) -> bool:
+    """Return whether a node's diverged data is that which the volume's last failover has left behind."""
+    loss = volume.last_loss
+    if loss is None or loss.former_node != node or info.epoch != volume.epoch - 1:
+        return False
+    # A forced restore also leaves diverged data, but records no loss. The lease allows for the nodes' clocks.
+    return info.created_at <= loss.until + volume.options.lease_s
 
 
 def _with_code_of_its_time(point: RestorePoint, history: History) -> RestorePoint:

@@ -1,7 +1,7 @@
 """The faults of a volume and the progress of its operation, in the words that status, alerts and diagnosis share."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import (
     CopyReport,
     CopyRole,
+    DataLoss,
     OperationKind,
     OperationStep,
     RepositoryStall,
@@ -121,6 +122,28 @@ def find_faults(
             advice = f"'swarmlet volume ls --snapshots' lists any data that {former} has kept"
         faults.append(VolumeFault(FaultKind.WRITES_LOST, summary, advice))
     return faults
+
+
+def describe_lost_writes(former_node: str, losses: Mapping[str, DataLoss]) -> str:
+    """Describe the failovers of some volumes from one node. `losses` is by the volume's name."""
+    noun = "Volume" if len(losses) == 1 else "Volumes"
+    subject = f"{noun} {format_name_list(list(losses))} failed over from {former_node}"
+    since = format_time(min(loss.since for loss in losses.values()), "second")
+    if all(loss.spares_confirmed_writes for loss in losses.values()):
+        other_writes = f"Other writes since {since}, such as those of background work, may be lost."
+        return f"{subject} with every write that the ingress had acknowledged. {other_writes}"
+    lost_s = max(loss.until - loss.since for loss in losses.values())
+    return f"{subject} and lost up to {lost_s:.0f} s of writes, from {since} on."
+
+
+def list_joint_losses(state: ClusterState, volume: Volume) -> dict[str, DataLoss]:
+    """Return a volume's last failover and those of its stack with the same cause, by volume, the earliest first."""
+    losses = []
+    for other in state.volumes_of_stack(volume.stack) if volume.stack else [volume]:
+        loss = other.last_loss
+        if loss is not None and (other.name == volume.name or loss.has_same_cause(volume.last_loss)):
+            losses.append((other.name, loss))
+    return dict(sorted(losses, key=lambda pair: (pair[1].until, pair[0])))
 
 
 def describe_diverged_data(inputs: ReconcileInput, volume: Volume) -> Iterator[str]:

@@ -12,7 +12,7 @@ from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import DataLoss, VolumeOptions
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_template
-from tests.workloads.controllers.volume_builders import VOLUME, deployed, lose, report, stateful, volume
+from tests.workloads.controllers.volume_builders import VOLUME, deployed, lose, mounting, report, stateful, volume
 
 GIB = 1 << 30
 
@@ -115,6 +115,17 @@ def test_a_failover_with_loss_is_an_alert_for_an_hour() -> None:
     cluster.now += LOSS_ALERT_S
 
     assert rules(cluster) == []
+
+
+@pytest.mark.parametrize(("earlier_s", "expected"), [(0.2, ["volume-failover!"]), (600, ["volume-failover!"] * 2)])
+def test_failovers_of_a_stack_from_one_outage_are_one_alert(earlier_s, expected) -> None:
+    cluster = deployed(stateful(), mounting(VOLUME.model_copy(update={"source": "web_uploads"}), name="files"))
+    for name, until in (("web_data", cluster.now - earlier_s), ("web_uploads", cluster.now)):
+        loss = DataLoss(since=until - 14, until=until, former_node=NodeId("n3"))
+        cluster.commit(cluster.state.volumes[name].build_update(last_loss=loss))
+
+    assert rules(cluster) == expected
+    assert ("web_data, web_uploads" in conditions(cluster)[0].summary) == (len(expected) == 1)
 
 
 def a_full_disk_of_two_stacks() -> FakeCluster:
