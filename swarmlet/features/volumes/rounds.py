@@ -290,6 +290,8 @@ class RoundKeeper:
         return changes
 
     async def _request_changes(self, changes: list[SyncChange]) -> None:
+        for change in changes:
+            log.info("replicas_in_sync_changing", volume=change.ref.name, nodes=list(change.nodes))
         try:
             await self._consensus.leader_calls.call(RECORD_SYNC, SyncRequest(changes=tuple(changes)))
             await self._consensus.read_barrier(RECORD_SYNC.timeout_s)
