@@ -247,5 +247,6 @@ def test_token_works_on_every_node_when_it_is_printed(reader: Operator) -> None:
         assert "ci" in reader.type(
             f"SWARMLET_ADDR={server.address} SWARMLET_TOKEN=$(cat {reader.home}/ci-token) swarmlet auth whoami"
         )
-    reader.follow("SWARMLET_TOKEN")
+    reader.type("""sed -i 's/^RELEASE = .*/RELEASE = "from CI"/' app/app.py""")
+    assert "cloning" not in reader.follow("SWARMLET_TOKEN")
     assert re.search(r"(?m)^\d+ \* +healthy .*\bci\b", reader.type("swarmlet history shop"))
