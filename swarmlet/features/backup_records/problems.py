@@ -312,7 +312,7 @@ def _check_repository(repository: BackupRepository, now: float) -> Iterator[Back
         yield BackupProblem(name, "", "read-only", message, "swarmlet backup repository take-over --help")
         return
     if repository.state_error:
-        message = f"the cluster state could not be saved in backup repository {name}: {repository.state_error}"
+        message = f"the cluster state could not be saved whole in backup repository {name}: {repository.state_error}"
         yield BackupProblem(name, "", "state", message, listing)
     # A time of 0 means that the saved state is up to date.
     if 0 < outdated_at < now - STATE_OVERDUE_AFTER_S:

@@ -54,7 +54,7 @@ from swarmlet.features.backups.repositories import (
     save_state,
 )
 from swarmlet.features.backups.restore_test_clone import build_test_clone
-from swarmlet.features.images.backup import select_files
+from swarmlet.features.images.backup import find_lacking_image, select_files
 from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.features.volumes.core.requests import require_volume
 from swarmlet.model.backups import (
@@ -395,9 +395,8 @@ class BackupController:
                     images_id, missing_digests = await save_images(restic, self._cluster, self._images, image_files)
             except SwarmletError as error:
                 # Save the state even without the images, since restoring the volumes depends on it.
-                failure = f"it was saved without the images: {error}"
-            if missing_digests:
-                image = image_files[missing_digests[0]]
-                failure = f"it was saved, but no node had all files of {image}: see 'swarmlet image ls'"
+                failure = f"it lacks the images: {error}"
+            if missing_digests and (image := find_lacking_image(self._state, missing_digests)):
+                failure = f"it lacks {image}, since no node had all its files ('swarmlet image ls' shows them)"
             await save_state(restic, self._cluster, saved.stacks, saved.set_ids, saved.encode(), images_id)
         return failure

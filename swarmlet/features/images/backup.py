@@ -5,7 +5,7 @@ lost image must not prevent the backup of everything else. Cached upstream image
 left out, because they can be fetched again.
 """
 
-from collections.abc import AsyncGenerator, Container, Iterator, Mapping
+from collections.abc import AsyncGenerator, Container, Iterable, Iterator, Mapping
 from contextlib import aclosing
 from typing import TYPE_CHECKING
 
@@ -30,6 +30,15 @@ def select_files(state: ClusterState) -> dict[str, str]:
     # Only images that were loaded from an archive or pushed by a stack cannot be fetched again.
     roots = (manifest for manifest in manifests if manifest.was_loaded or owning_stack(manifest.repository))
     return list_files(walk_manifests(state, roots, with_referrers=True))
+
+
+def find_lacking_image(state: ClusterState, missing_digests: Iterable[str]) -> str:
+    """Return the repository of an image whose files a backup has missed, or an empty text.
+
+    `state` is that after the backup. A file that was garbage-collected meanwhile is not needed any more.
+    """
+    needed_files = select_files(state)
+    return next((needed_files[digest] for digest in missing_digests if digest in needed_files), "")
 
 
 async def stream_files(

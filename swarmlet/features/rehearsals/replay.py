@@ -51,7 +51,7 @@ ASSETS_TIMEOUT_S = 90.0
 REDIRECT_STATUSES = (301, 302, 303, 307, 308)
 PAGE_ACCEPT = b"text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"
 USER_AGENT = b"Mozilla/5.0 (compatible; swarmlet-rehearsal)"
-NO_SAMPLES = "real requests: the ingress has seen none"
+NO_SAMPLES = "real requests: the ingress has recorded no GET request to replay"
 
 
 async def collect_requests(

@@ -1,12 +1,20 @@
 """The selection and the stream of image files in backups."""
 
+from math import inf
 from pathlib import Path
 
 import pytest
 
 from swarmlet.cluster.recovery.backup_file import BadBackup
-from swarmlet.features.images.backup import FileRestorer, FileStreamParser, build_cluster_restore, select_files
+from swarmlet.features.images.backup import (
+    FileRestorer,
+    FileStreamParser,
+    build_cluster_restore,
+    find_lacking_image,
+    select_files,
+)
 from swarmlet.features.images.blob_errors import DigestMismatch
+from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.catalog.manifests import compute_digest
 from swarmlet.features.images.store import BlobStore
 from swarmlet.model.ids import NodeId
@@ -43,6 +51,19 @@ async def test_a_file_with_the_wrong_content_is_not_restored(tmp_path: Path) -> 
 
     assert (await store.list_blobs()).keys() == set(map(compute_digest, FILES[:2]))
     store.close()
+
+
+def test_a_file_that_is_collected_during_a_backup_is_not_lacking() -> None:
+    catalog = Catalog()
+    catalog.push_image(WEB, b"old", "latest")
+    catalog.push_image(WEB, b"new", "latest")
+    assert find_lacking_image(catalog.state, [compute_digest(b"old")]) == WEB
+
+    for transaction in find_garbage(catalog.state, inf, Retention()).transactions:
+        assert catalog.submit(transaction)
+
+    assert find_lacking_image(catalog.state, [compute_digest(b"old")]) == ""
+    assert find_lacking_image(catalog.state, [compute_digest(b"old"), compute_digest(b"new")]) == WEB
 
 
 def test_a_restored_cluster_holds_its_pushed_files_and_forgets_what_it_can_fetch_again() -> None:
