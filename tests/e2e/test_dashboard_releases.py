@@ -324,6 +324,7 @@ def test_typed_value_is_stored_without_a_final_line_break_and_can_be_shown_and_c
             dialog.locator("textarea").press_sequentially(keys)
             expect(dialog).to_contain_text(remark)
             button(dialog, "Add variable").click()
+            expect(dialog).to_be_hidden()
             expect(row(page, name)).to_be_visible()
         assert read_variables() == {"PASSWORD": password, "WORD": "a", "KEY": "a\nb\n"}
         button(page, "Show KEY").click()

@@ -49,7 +49,9 @@ def read_only_problem(agent: Agent, nodes: list[str], down: list[str]) -> str:
     assert (outage["nodes"], outage["down"]) == (sorted(nodes), down)
     assert status["problems"] == [outage["problem"]]
     assert f"Down: {', '.join(down)}." in outage["problem"]
-    assert re.findall(r"^problem +(.*)", agent.cli("status").stdout, re.MULTILINE) == status["problems"]
+    printed_problems = re.findall(r"^problem +(.*)", agent.cli("status").stdout, re.MULTILINE)
+    # The text changes when the agent's grace ends, which may be between two readings.
+    assert printed_problems in (status["problems"], agent.get("/v1/status")["problems"])
     assert [service["id"] for service in agent.get("/v1/services")["items"] if service["is_down"]] == down
     return str(outage["problem"])
 
