@@ -124,7 +124,8 @@ class AlertContext(Struct, frozen=True, dict=True):
         tolerates_another_failure = working_count > majority(len(self.voters))
         if node not in failing or tolerates_another_failure:
             return ""
-        return f"; {working_count} of {len(self.voters)} voters are healthy, and one more failure loses quorum"
+        # In the past tense, because no leader can update the text after that next failure.
+        return f"; that left {working_count} of {len(self.voters)} voters healthy, with none to spare for the quorum"
 
 
 def check_node_lost(context: AlertContext) -> Iterator[AlertCondition]:

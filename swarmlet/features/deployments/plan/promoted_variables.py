@@ -2,10 +2,10 @@
 
 - A variable to which the promoted stack gives a value needs one in the other stack too. Otherwise the release would
   take a default that it was never tried with, such as `changeme`. A default that the stack already runs with stays.
-- An image has the values that its build has read. The stack must not have others, or it would run with the addresses
+- An image has the values that its build has read. The stack must have the same, or it would run with the addresses
   or keys of the promoted stack.
 
-A user exempts a variable with a waiver, which for promotions lasts until the variable is set. No message has a value.
+A waiver exempts a variable from the first rule until it is set. No message has a value.
 """
 
 import re
@@ -40,18 +40,20 @@ class PromotedVariables:
         """Return the reasons to refuse the promotion, each with its remedy."""
         stack = self._parsed.name
         objections = []
-        if names := sorted(self._find_missing_names() - exempt_names):
+        # `lost_values` judges what a stack's own release goes without.
+        if promoted_stack != stack and (names := sorted(self._find_missing_names() - exempt_names)):
             objections.append(
                 f"{stack} has no value for {format_name_list(names, NAMES_SHOWN_MAX)}, unlike {promoted_stack}. "
                 f"Set each with 'swarmlet env set --stack {stack}', or in its env file. "
-                f"To go without them from now on, run {_format_waiver(stack, names)}"
+                f"To go without them from now on, run "
+                f"'swarmlet env unset --stack {stack} --use-default {join_arguments(names)}'"
             )
-        if names := sorted(self._find_built_in_names() - exempt_names):
+        if names := sorted(self._find_built_in_names()):
             objections.append(
                 f"The images of {promoted_stack} were built with other values of "
-                f"{format_name_list(names, NAMES_SHOWN_MAX)} than {stack} has. "
+                f"{format_name_list(names, NAMES_SHOWN_MAX)} than {stack} has now. "
                 f"Deploy {stack} from its project, which builds its own. "
-                f"If {stack} needs no values of its own for them, run {_format_waiver(stack, names)}"
+                f"If the same values are right for it, store them with 'swarmlet env set --stack {stack}'"
             )
         return objections
 
@@ -79,15 +81,12 @@ class PromotedVariables:
             if self._promoted.project.built.get(service) != NO_BUILD_DIGEST:
                 build_names |= variables.names
         differing_names = set()
-        for name in build_names & self._values.keys():
-            if digest_variable(name, self._values[name]) != self._promoted_digests.get(name, digest_variable(name, "")):
+        for name in build_names:
+            own_digest = digest_variable(name, self._values.get(name, ""))
+            if own_digest != self._promoted_digests.get(name, digest_variable(name, "")):
                 differing_names.add(name)
         return differing_names
 
     def _has_promoted_value(self, name: str) -> bool:
         empty_digest = digest_variable(name, "")
         return name in self._promoted.supplied_names or self._promoted_digests.get(name, empty_digest) != empty_digest
-
-
-def _format_waiver(stack: str, names: list[str]) -> str:
-    return f"'swarmlet env unset --stack {stack} --use-default {join_arguments(names)}'"

@@ -170,6 +170,21 @@ class Promotion:
                 remedy = f"If a variable names the image, set it with 'swarmlet env set --stack {self._stack}'"
                 raise refuse(self._stack, f"{cause}. {remedy}")
 
+    def require_same_builds(self, parsed: "ParsedStack") -> None:
+        """Raise `AdmissionError` if the Compose files that only one of the stacks uses would build other images."""
+        from swarmlet.compose.build_overrides import list_differing_builds
+
+        own_names = _list_merged_names(self._layout)
+        promoted_names = _list_merged_names(self._theirs)
+        own_files = {name: self._layout.files[name] for name in own_names if name not in promoted_names}
+        promoted_files = {name: self._theirs.files[name] for name in promoted_names if name not in own_names}
+        if services := list_differing_builds(own_files, promoted_files, sorted(parsed.variable_use.of_builds)):
+            source = self.promoted.stack
+            cause = f"{source} builds {format_name_list(services)} with other settings than {self._stack}"
+            place = f"because of {format_name_list([*promoted_files, *own_files])}"
+            remedy = f"Deploy {self._stack} from its project, or give both stacks the same 'build'"
+            raise refuse(self._stack, f"{cause}, {place}. {remedy}")
+
     def require_fitting_variables(self, parsed: "ParsedStack") -> None:
         """Raise `AdmissionError` if the stack lacks a variable of the release, or the images have other values."""
         stored_values = decrypt_variables(self._state, self._vault, self._stack)

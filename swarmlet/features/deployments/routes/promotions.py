@@ -40,6 +40,7 @@ async def promote_deployment(call: Call[PromotionRequest]) -> DeployReply:
     planner = await _load_planner(call, stack, promotion)
     parsed = planner.parsed_stack
     promotion.require_same_images(parsed)
+    await run_in_deploy_thread(promotion.require_same_builds, parsed)
     await run_in_deploy_thread(promotion.require_fitting_variables, parsed)
     if not call.is_dry_run:
         await call.commit(lambda latest: promotion.build_copies(latest, parsed, call.now()))

@@ -183,7 +183,7 @@ def test_a_lost_node_is_one_incident_and_does_not_inhibit_later_deploy_alerts(wo
     world.set_liveness("n3", Liveness.DEAD)
 
     assert world.after(150, nodes_act=True) == ["node-lost n3"]
-    assert "2 of 3 voters are healthy" in world.last.summary
+    assert "left 2 of 3 voters healthy" in world.last.summary
     assert "big.app, web.app" in world.last.summary
 
     world.deploy(a_stack(big, name="late"))
@@ -351,7 +351,7 @@ def test_a_voters_full_disk_is_one_incident(world: World) -> None:
 
     world.fill_disks("n2", "n3")
     world.after(1)
-    assert "2 of 3 voters are healthy" in world.last.summary
+    assert "left 2 of 3 voters healthy" in world.last.summary
 
 
 def test_certificates_are_old_when_their_renewal_is_overdue(world: World) -> None:

@@ -60,7 +60,7 @@ async def deploy(cluster, stack, version, files=None, options="", status=Deploym
     """Deploy a project with the stack's own key, token and site, and give the deployment an outcome."""
     project = {"compose.yaml": COMPOSE, "key": f"{stack}-key", "settings": version, "site/index.html": version}
     await asyncio.to_thread(write, project | {"app/Dockerfile": "FROM scratch"} | (files or {}))
-    for service in ("migrate", "web"):
+    for service in ("migrate", "web", "base"):
         await push(cluster, stack, service, version)
     variables = {"TOKEN": f"{stack}-token", "SITE": f"{stack}.example.org"} | environment
     output = await cluster.run(f"deploy {stack} --detach --no-build {options}", **variables)
@@ -234,6 +234,49 @@ async def test_image_that_was_built_with_a_value_of_staging_is_refused(shop, arg
     assert "-api" not in output
     await shop.run("env set --stack shop API=staging-api")
     assert "FAILED" not in await shop.run(PROMOTE)
+
+
+async def test_image_that_was_built_without_the_stack_s_default_is_refused(shop):
+    files = {"compose.yaml": COMPOSE.replace("build: ./app", "build: {context: ./app, args: {API: '${API:-real}'}}")}
+    await deploy(shop, "shop", "1", files)
+    await shop.run("env unset --stack shop --use-default API")
+    await deploy(shop, "staging", "2", files, API="fake")
+
+    assert "built with other values of API" in await shop.run(PROMOTE)
+
+
+@pytest.mark.parametrize(
+    ("own", "staged", "is_refused"),
+    [
+        ("web: {build: {args: {API: real}}}", "web: {build: {args: {API: fake}}}", True),
+        ("web: {build: {target: live}}", "web: {init: true}", True),
+        ("web: {init: true}", "web: {<<: {build: {target: debug}}}", True),
+        (
+            "web: {extends: base}, base: {profiles: [never], build: {context: ./app, target: live}}",
+            "web: {extends: base}, base: {profiles: [never], build: {context: ./app, target: debug}}",
+            True,
+        ),
+        ("web: {build: {target: live}}", "web: {build: {target: live}, init: true}", False),
+    ],
+)
+async def test_image_that_only_one_stack_s_files_configure_is_refused(shop, own, staged, is_refused):
+    for stack, version, text in (("shop", "1", own), ("staging", "2", staged)):
+        files = {f"{stack}.yaml": f"services: {{{text}}}"}
+        await deploy(shop, stack, version, files, options=f"-f compose.yaml -f {stack}.yaml --profile never")
+
+    output = await shop.run(PROMOTE)
+
+    assert output.startswith("FAILED") == is_refused
+    assert ("web with other settings than shop, because of staging.yaml, shop.yaml" in output) == is_refused
+
+
+async def test_own_release_without_an_unset_variable_gets_the_ordinary_refusal(shop):
+    await shop.run("env set --stack shop OLD=1 OTHER=2")
+    compose = COMPOSE.replace("configs: [settings]", "configs: [settings]\n    env_file: .env")
+    await deploy(shop, "shop", "2", {"compose.yaml": compose})
+    await shop.run("env unset --stack shop OLD --yes")
+
+    assert "shop would lose the values of OLD" in await shop.run("deploy shop --from shop --detach")
 
 
 async def test_own_release_is_refused_after_a_change_that_its_image_lacks(shop):
