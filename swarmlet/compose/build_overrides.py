@@ -43,7 +43,8 @@ def _list_settings(trees: Iterable[Node], service: str) -> list[Node]:
         while name and name not in visited_names:
             visited_names.add(name)
             fields = get_mapping_value(get_mapping_value(tree, "services"), name)
-            settings += [value for key in BUILD_KEYS if (value := get_mapping_value(fields, key)) is not None]
+            values = [get_mapping_value(fields, key) for key in BUILD_KEYS]
+            settings += [value for value in values if value is not None]
             base = get_mapping_value(fields, "extends")
             base_name = get_mapping_value(base, "service") or base
             name = base_name.text if isinstance(base_name, Scalar) else ""
