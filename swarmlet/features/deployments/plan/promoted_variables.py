@@ -22,6 +22,8 @@ from swarmlet.workloads.encryption.sources import StackSource
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
 
+_REFERENCE = re.compile(r"\$\{?(\w+)")
+
 
 class PromotedVariables:
     """The variables of a promoted deployment, and those of the stack that gets it."""
@@ -61,7 +63,7 @@ class PromotedVariables:
         """Return the variables that the release reads, and that have a value only in the promoted stack."""
         use = self._parsed.variable_use
         own_text = strip_comments("\n".join(self._own.files.values()))
-        absent_names = {variable.name for variable in use.absent}.difference(re.findall(r"\w+", own_text))
+        absent_names = {variable.name for variable in use.absent}.difference(_REFERENCE.findall(own_text))
         missing_names = set(filter(self._has_promoted_value, absent_names - self._values.keys()))
 
         for env_file in use.env_files:

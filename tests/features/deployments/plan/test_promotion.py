@@ -212,6 +212,13 @@ async def test_variable_that_only_staging_has_is_refused_until_it_is_set_or_waiv
     assert "secret-title" not in str(get_template(shop, "shop.web").environment)
 
 
+async def test_value_that_becomes_a_variable_does_not_fall_to_its_default(shop):
+    files = {"compose.yaml": COMPOSE.replace("RELEASE: one", "RELEASE: '${RELEASE:-changeme}'")}
+    await deploy(shop, "staging", "2", files, RELEASE="staged")
+
+    assert "shop has no value for RELEASE" in await shop.run(PROMOTE)
+
+
 async def test_default_that_the_stack_already_runs_with_is_kept(shop):
     files = {"compose.yaml": COMPOSE.replace("RELEASE: one", "LEVEL: '${LEVEL:-info}'")}
     await deploy(shop, "shop", "1", files)
