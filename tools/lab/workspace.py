@@ -338,10 +338,15 @@ def end_supervised(state: Path) -> None:
 
 
 def sweep(everything: bool = False) -> list[Path]:
-    """Remove the labs of runs that were killed before cleaning up. `everything` includes kept labs."""
+    """Remove this user's labs of runs that were killed before cleaning up. `everything` includes kept labs.
+
+    Root removes those of all users.
+    """
     swept = []
     for path in PARENT.glob(PREFIX + "*"):
         try:
+            if os.geteuid() not in (0, path.stat().st_uid):
+                continue
             owner = json.loads((path / "owner").read_text())
         except (FileNotFoundError, ValueError):
             owner = {"pid": -1, "start": None}
