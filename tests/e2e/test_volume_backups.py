@@ -245,7 +245,7 @@ async def test_a_lost_backup_is_noticed_and_a_removed_one_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upkeep, "RECHECK_S", 1.0)
-    monkeypatch.setattr(upkeep, "CHECK_INTERVAL_S", 5.0)
+    monkeypatch.setattr(upkeep, "CHECK_INTERVAL_S_MAX", 5.0)
     async with three_agents(tmp_path) as trio:
         await import_rows(trio, b"monday")
         kept, removed, lost = [await back_up(trio) for _ in range(3)]

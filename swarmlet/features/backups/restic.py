@@ -233,7 +233,7 @@ class Restic:
             await asyncio.shield(creation)
         except asyncio.CancelledError:
             try:
-                await asyncio.wait([creation], timeout=0 if self._is_stored_by_node else INIT_GRACE_S)
+                await asyncio.wait([creation], timeout=0 if self.is_stored_by_node else INIT_GRACE_S)
             finally:
                 creation.cancel()
                 await asyncio.gather(creation, return_exceptions=True)
@@ -386,7 +386,7 @@ class Restic:
             yield
         except BaseException:
             # A node that stores a repository refuses the writes of a run that has ended, and the next run unlocks it.
-            if not self._is_stored_by_node:
+            if not self.is_stored_by_node:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(UNLOCK_TIMEOUT_S):
                         await interrupt()
@@ -403,7 +403,8 @@ class Restic:
             raise BackupFailed(self._redact(self._add_connection_failure(str(error)))) from None
 
     @property
-    def _is_stored_by_node(self) -> bool:
+    def is_stored_by_node(self) -> bool:
+        """Whether the repository is on a node of the cluster, and not on S3 or SFTP."""
         return self._access.url.startswith("rest:")
 
     def _add_connection_failure(self, message: str) -> str:
@@ -429,7 +430,7 @@ class Restic:
         ids = (await self._list_locks())[:LOCKS_INSPECTED_MAX]
         # On S3 or SFTP, an earlier run may still be writing from another host, so each lock's host is checked.
         # A node that stores a repository (`rest:`) rejects writes from earlier runs, so all its locks are stale.
-        locks = [] if self._is_stored_by_node else [await self._read_lock(id_) for id_ in ids]
+        locks = [] if self.is_stored_by_node else [await self._read_lock(id_) for id_ in ids]
         other_hosts = {lock.host for lock in locks if lock} - {socket.gethostname()}
         if other_hosts:
             # restic can only remove all locks at once, and refuses to work beside a damaged one.
@@ -456,7 +457,7 @@ class Restic:
     def _build_sandbox_prefix(self) -> list[str]:
         """Return the command prefix that restricts restic's privileges, and kills restic if the agent dies."""
         setpriv = ["setpriv", "--pdeathsig", "KILL", "--no-new-privs"]
-        if not self._is_stored_by_node:
+        if not self.is_stored_by_node:
             return setpriv
 
         # Another node controls the files of a `rest:` repository, so read them without root and with limited memory.

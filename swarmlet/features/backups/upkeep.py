@@ -1,5 +1,6 @@
 """The leader's work in the repositories: it checks that they still have their backups, and deletes discarded ones."""
 
+import time
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
@@ -24,6 +25,9 @@ from swarmlet.workloads.controllers.volumes.data_nodes import node_name
 
 CHECK_INTERVAL_S = 900.0
 """How often a stack's backups are listed, which finds a lost one."""
+CHECK_SHARE = 0.005
+CHECK_INTERVAL_S_MAX = 6 * 3600.0
+"""With many stacks or slow repositories, the interval grows until the listings take only this share of the time."""
 FULL_CHECK_INTERVAL_S = 24 * 3600.0
 """How often `restic check` runs too. It downloads all directory trees, and each backup already ends with one."""
 RECHECK_S = 60.0
@@ -31,6 +35,11 @@ RECHECK_S = 60.0
 PRUNE_RETRY_S = 600.0
 LOCK_WAIT_S = 3600.0
 """For how long a prune waits for another host's lock before that is an error. An abandoned one ends sooner."""
+
+
+def pace_listings_s(durations_s: Iterable[float]) -> float:
+    """Return the interval between a stack's listings, given how long the listing of each stack takes."""
+    return min(max(CHECK_INTERVAL_S, sum(durations_s) / CHECK_SHARE), CHECK_INTERVAL_S_MAX)
 
 
 class RepositoryUpkeep:
@@ -43,6 +52,8 @@ class RepositoryUpkeep:
         self._outbound = outbound
         self._next_check_at: dict[StackName, float] = {}
         self._full_check_at: dict[StackName, float] = {}
+        self._listing_s: dict[StackName, float] = {}
+        """How long each stack's last successful listing took."""
         self._prune_retry_at: dict[str, float] = {}
         self._locked_since: dict[str, float] = {}
 
@@ -52,6 +63,7 @@ class RepositoryUpkeep:
         # Schedule a first check for each new stack, and forget the stacks that no longer have backups.
         self._next_check_at = {stack: self._next_check_at.get(stack, self._term.now() + RECHECK_S) for stack in stacks}
         self._full_check_at = {stack: self._full_check_at.get(stack, 0.0) for stack in stacks}
+        self._listing_s = {stack: took_s for stack, took_s in self._listing_s.items() if stack in stacks}
 
         due_stacks = [stack for stack, due_at in self._next_check_at.items() if due_at <= self._term.now()]
         for stack in due_stacks:
@@ -67,10 +79,14 @@ class RepositoryUpkeep:
 
             # A full check stays due until it passes. A stack with a backup or a prune in progress is retried soon.
             is_full = self._full_check_at[stack] <= self._term.now()
+            began_at = time.monotonic()
             has_passed = is_idle and await self._check(records, is_full=is_full)
             if is_full and has_passed:
                 self._full_check_at[stack] = self._term.now() + FULL_CHECK_INTERVAL_S
-            self._next_check_at[stack] = self._term.now() + (CHECK_INTERVAL_S if has_passed else RECHECK_S)
+            elif has_passed:
+                self._listing_s[stack] = time.monotonic() - began_at
+            pause_s = pace_listings_s(self._listing_s.values()) if has_passed else RECHECK_S
+            self._next_check_at[stack] = self._term.now() + pause_s
         return StepResult(wake_at=min(self._next_check_at.values(), default=inf))
 
     async def prune(self) -> StepResult:

@@ -7,8 +7,8 @@ as the leader ends it, and starts again if the agent restarts.
 import asyncio
 import hashlib
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -40,7 +40,7 @@ from swarmlet.features.backups.stalls import watch_repository
 from swarmlet.features.volumes.copying import Progress
 from swarmlet.features.volumes.core.requests import require_volume
 from swarmlet.features.volumes.errors import PermanentError
-from swarmlet.features.volumes.interfaces import StallReports, VolumeFiles
+from swarmlet.features.volumes.interfaces import JailedProgram, StallReports, VolumeFiles
 from swarmlet.model.backups import (
     ERROR_CHARACTERS_MAX,
     HOURLY_LEVEL,
@@ -258,7 +258,7 @@ class BackupWorker:
                 "warning": volume_snapshot.warning[:ERROR_CHARACTERS_MAX],
                 "pause_s": volume_snapshot.pause_s,
             }
-        await restic.check()  # a new snapshot may refer to data that the repository has lost
+        await self._check_repository(session, name, run)
 
         backup = Backup(
             id=snapshot[:SHORT_ID_CHARS],
@@ -305,16 +305,41 @@ class BackupWorker:
             path = pattern.lstrip("/") if "/" in pattern else f"**/{pattern}"
             exclude_options.append(f"--exclude=/data/{path}")
         arguments = ("backup", "--json", f"--host={run.volume_id}", *exclude_options, *restic.helper_options, "/data")
-        restic_job = self._volume_files.run_restic(
-            ref, arguments, restic.environment, snapshot=run.snapshot, files=restic.files
-        )
         with restic.translate_errors():
-            async with restic_job as job, restic.unlock_on_error(job.interrupt):
+            async with self._start_restic(restic, ref, run, arguments) as job, restic.unlock_on_error(job.interrupt):
                 snapshot, _ = await read_summary(job.read)
                 await job.wait()
         if not snapshot:
             raise BackupFailed("restic did not report a snapshot")
         return snapshot, manifest
+
+    async def _check_repository(self, session: RepositorySession, name: str, run: BackupRun) -> None:
+        """Check that the repository has the data that a new snapshot refers to, which it may have lost."""
+        restic, grant = session
+        if grant.database or restic.is_stored_by_node:
+            await restic.check()
+            return
+        # The list of the repository's files is never cached. The leader's daily check uses no cache at all.
+        ref = VolumeRef(name=name, id=run.volume_id, epoch=run.epoch)
+        arguments = ("check", "--with-cache", "--no-lock", "--quiet", *restic.helper_options)
+        with restic.translate_errors():
+            async with asyncio.timeout(LONG_TIMEOUT_S), self._start_restic(restic, ref, run, arguments) as job:
+                while await job.read():
+                    pass
+                await job.wait()
+
+    def _start_restic(
+        self, restic: Restic, ref: VolumeRef, run: BackupRun, arguments: Sequence[str]
+    ) -> AbstractAsyncContextManager[JailedProgram]:
+        """Start restic on a run's snapshot. Only S3 and SFTP get a cache, which another node could otherwise fill."""
+        return self._volume_files.run_restic(
+            ref,
+            arguments,
+            restic.environment,
+            snapshot=run.snapshot,
+            files=restic.files,
+            is_cached=not restic.is_stored_by_node,
+        )
 
     # Restores
 

@@ -26,7 +26,7 @@ from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Backgroun
 from swarmlet.features.deployments.core import obstacles
 from swarmlet.features.deployments.core.log import LineKind
 from swarmlet.features.deployments.core.obstacles import BlockedAttempts, Obstacle
-from swarmlet.features.deployments.plan.core import Plan
+from swarmlet.features.deployments.plan.core import Plan, list_volumes_to_measure
 from swarmlet.features.deployments.plan.planning import Planner
 from swarmlet.features.deployments.rehearsal_clone import RehearsalClone
 from swarmlet.features.deployments.stages.awaited_data import await_rehearsal_data
@@ -45,6 +45,7 @@ from swarmlet.features.rehearsals.outbound import count_blocked_attempts
 from swarmlet.features.rehearsals.profiler import LockWatch, Profiler
 from swarmlet.features.rehearsals.release_files import ReleaseFileFinder
 from swarmlet.features.rehearsals.replay import NO_SAMPLES, collect_requests, replay
+from swarmlet.features.volumes.snapshots.estimates import time_last_pass
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment, DeploymentStatus, RiskKind
 from swarmlet.model.git import PREVIEW_HOST_VARIABLE
@@ -275,7 +276,8 @@ class _Rehearsal:
             return None
         evidence.findings += comparison.judge_locks(baseline.second, baseline.locks, watch.locks)
         evidence.migrations_s = self._clone.measure_migrations()
-        evidence.downtime_s = downtime.downtime_s
+        last_pass_s = await self._time_last_pass(plan)
+        evidence.downtime_s = downtime.predict_s(last_pass_s, may_overlap=True)
 
         # The check comes last, so that its own writes are not taken for the release's.
         await self._log("comparing the requests and the data")
@@ -303,8 +305,15 @@ class _Rehearsal:
         if not evidence.data.incompatibilities:
             evidence.rollback = await self._try_rollback(baseline, after)
         if evidence.rollback.verdict is RollbackVerdict.UNSAFE:
-            evidence.downtime_s = max(downtime.downtime_s, downtime.replacement_s)
+            evidence.downtime_s = downtime.predict_s(last_pass_s, may_overlap=False)
         return baseline, after
+
+    async def _time_last_pass(self, plan: Plan) -> float:
+        """Return for how long production's snapshot would keep its services stopped or frozen."""
+        last_pass_s = await time_last_pass(self._agent, list_volumes_to_measure(plan.before.state, plan.request))
+        if last_pass_s is None:
+            self.evidence.not_checked.append("the downtime that the snapshot adds")
+        return last_pass_s or 0.0
 
     async def _list_changes(self, plan: Plan) -> ReleaseChanges:
         """Return what the plan that the clone has just received would change in production."""
@@ -338,7 +347,7 @@ class _Rehearsal:
         clone = self._clone
         parent = clone.record.parent
         specs = SourceCluster(self._state, self._agent.vault).decrypt_services(parent)
-        if failure := await clone.start_current_release():
+        if failure := await clone.start_until_proven():
             await self._reject_baseline(failure)
         passes_check = bool(self._check) and not await clone.run_check(self._check)
 
@@ -354,6 +363,8 @@ class _Rehearsal:
                 await self._reject_baseline(failure)
             second_responses = await self._replay(specs, requests)
             activity = await self._measure_usual_activity(watch)
+            if failure := await clone.wait_for_outcome():
+                await self._reject_baseline(failure)
         second = await self._measure(first)
 
         responses = [first_responses, second_responses]

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from swarmlet._util.channel import run_with_background
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.errors import SwarmletError
 from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
@@ -25,7 +26,7 @@ from swarmlet.features.deployments.undo.rollback_requests import plan_requested_
 from swarmlet.features.diagnosis.stack_verdict import diagnose_stack
 from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
 from swarmlet.model.clones import CloneAllowance
-from swarmlet.model.deployments import Deployment
+from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NAME_CHARACTERS_MAX, StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Service
 from swarmlet.model.observed import Health, Phase
@@ -92,6 +93,15 @@ class RehearsalClone(TemporaryClone):
             await self._background.log(LineKind.PROGRESS, f"starting over with {attempt}, since {cause}")
         await self._background.log(LineKind.PROGRESS, f"cloning {self.record.parent} as {self.name}")
 
+    async def start_until_proven(self) -> str:
+        """Act like `start_current_release`, but return before the observation ends if health checks prove the start.
+
+        Without such a check, the observation is all the time that a program gets to start. `wait_for_outcome` follows.
+        """
+        await self.wait_for_data()
+        await self._wait_until(lambda: self._get_deployment().status.is_outcome or self._has_passed_health_checks())
+        return await self.wait_for_outcome() if self._get_deployment().status.is_outcome else ""
+
     async def restart_changing_services(self, kept_ids: Collection[str]) -> str:
         """Restart the services that the new release replaces, except some, but with the current release."""
         plan = await self._planner.plan(self._background.deployment)
@@ -120,12 +130,17 @@ class RehearsalClone(TemporaryClone):
             plans.append(await self._planner.plan(stored.value))
             return await self._build_release(plans[-1])
 
-        running_ids = {service.id for service in self._list_running_services()}
+        old_services = self._list_running_services()
         await self._background.commit(build)
         # A service that the release removes or scales to zero is not down.
-        running_ids &= {service.id for service in self._list_running_services()}
-        meter = DowntimeMeter(running_ids, time.monotonic())
-        failure = await run_with_background(self._wait_for_outcome(), self._measure_downtime(meter))
+        running_ids = {service.id for service in self._list_running_services()}
+        default_drain_s = self._agent.config.current.proxy.drain_s
+        drains_s: dict[str, float] = {}
+        for service in old_services:
+            if service.id in running_ids:
+                drains_s[service.id] = service.spec.template.drain_s or default_drain_s
+        meter = DowntimeMeter(drains_s, time.monotonic())
+        failure = await run_with_background(self.wait_for_outcome(), self._measure_downtime(meter))
         return failure, meter, plans[-1]
 
     def plan_rollback(self) -> Deployment:
@@ -137,7 +152,7 @@ class RehearsalClone(TemporaryClone):
         """Start the current release on the data that the new one has left."""
         clocks = self._agent.clocks
         await self._background.commit(lambda state, _: build_rollback(state, self.plan_rollback(), clocks.now()))
-        return await self._wait_for_outcome()
+        return await self.wait_for_outcome()
 
     def list_writers(self) -> list[Writer]:
         """Return the running services with the volumes that they can write to."""
@@ -206,18 +221,36 @@ class RehearsalClone(TemporaryClone):
         return CloneBuilder(self._agent, self._key, creator, parent, request)
 
     async def _measure_downtime(self, meter: DowntimeMeter) -> None:
-        while True:
-            await asyncio.sleep(POLL_S)
-            snapshot = self._agent.take_snapshot()
-            ready_ids = set()
-            updated_ids = set()
-            for service in list_services(snapshot.state, self.name):
-                for stored in snapshot.state.tasks_of(service.id):
-                    if stored.value.desired is DesiredTaskState.RUN and snapshot.is_ready(stored.value):
-                        ready_ids.add(service.id)
-                        if stored.value.revision == service.revision:
-                            updated_ids.add(service.id)
-            meter.observe(ready_ids, updated_ids, time.monotonic())
+        # An outage may be shorter than a pause between two polls, but it begins with a commit.
+        with subscribe_to_signals(self._agent.consensus.replica.changed) as changed:
+            while True:
+                changed.clear()
+                self._observe_readiness(meter)
+                await wait_for_event(changed, POLL_S)
+
+    def _observe_readiness(self, meter: DowntimeMeter) -> None:
+        snapshot = self._agent.take_snapshot()
+        ready_ids = set()
+        updated_ids = set()
+        for service in list_services(snapshot.state, self.name):
+            for stored in snapshot.state.tasks_of(service.id):
+                if stored.value.desired is DesiredTaskState.RUN and snapshot.is_ready(stored.value):
+                    ready_ids.add(service.id)
+                    if stored.value.revision == service.revision:
+                        updated_ids.add(service.id)
+        meter.observe(ready_ids, updated_ids, time.monotonic())
+
+    def _has_passed_health_checks(self) -> bool:
+        """Return whether only the observation is left, and every running task has passed a check of its own."""
+        if self._get_deployment().status is not DeploymentStatus.OBSERVING:
+            return False
+        snapshot = self._agent.take_snapshot()
+        for service in self._list_running_services():
+            for stored in snapshot.state.tasks_of(service.id):
+                status = snapshot.task_status(stored.value)
+                if status is None or status.health is not Health.HEALTHY or status.restarts:
+                    return False
+        return True
 
     def _list_running_services(self) -> list[Service]:
         """Return the services that are meant to keep running, as opposed to jobs and migrations."""

@@ -103,7 +103,7 @@ class TemporaryClone:
     async def start_current_release(self) -> str:
         """Wait for the clone's data, and for its services to become healthy."""
         await self.wait_for_data()
-        return await self._wait_for_outcome()
+        return await self.wait_for_outcome()
 
     def label_volumes(self) -> dict[str, str]:
         """Return a label for each volume's name that is the same in every clone, such as `data` or `web:/cache`."""
@@ -186,7 +186,7 @@ class TemporaryClone:
             return await self._build_release(await planner.plan(stored.value))
 
         await self._background.commit(build)
-        return await self._wait_for_outcome()
+        return await self.wait_for_outcome()
 
     async def deploy_running_release(self) -> str:
         """Deploy what the stack runs now."""
@@ -196,7 +196,7 @@ class TemporaryClone:
             return await asyncio.to_thread(self._build_update, inputs, inputs.state, self.record, ())
 
         await self._background.commit(build)
-        return await self._wait_for_outcome()
+        return await self.wait_for_outcome()
 
     async def measure(self, earlier: Measurement | None = None) -> Measurement:
         """Profile the clone's volumes. Raises `Obstacle` unless all were read, since a missing table looks dropped."""
@@ -246,7 +246,7 @@ class TemporaryClone:
     def _build_renewal(self, _state: ClusterState, _stored: Versioned[Deployment]) -> Transaction:
         return build_renewal(self._require_clone(), self._agent.clocks.now())
 
-    async def _wait_for_outcome(self) -> str:
+    async def wait_for_outcome(self) -> str:
         """Wait until the clone's current deployment has ended."""
         await self._wait_until(lambda: self._get_deployment().status.is_outcome)
         deployment = self._get_deployment()

@@ -3,7 +3,7 @@
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 from swarmlet._util.channel import run_all, run_with_background
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import FETCH_DATA, FETCH_DEPLOY_SNAPSHOT, FETCH_REPLICA, FETCH_ROUND, VolumeCalls
-from swarmlet.features.volumes.copying import PASSES_MAX, QUICK_PASS_S, Progress
+from swarmlet.features.volumes.copying import PASSES_MAX, QUICK_PASS_S, Progress, count_bytes
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import Action, ActionKind, find_replicated_group
 from swarmlet.features.volumes.core.operations import class_after
@@ -264,16 +264,6 @@ class ActionRunner:
             )
             async with aclosing(archive) as chunks:
                 await store.import_tar(volume.id, operation.id, count_bytes(chunks, progress))
-
-
-async def count_bytes(chunks: AsyncIterable[bytes], progress: Progress) -> AsyncIterator[bytes]:
-    """Pass on the chunks of a stream of unknown size, and report the progress."""
-    copied_bytes = 0
-    async for chunk in chunks:
-        copied_bytes += len(chunk)
-        progress(copied_bytes, 0)  # a total of 0 means unknown
-        yield chunk
-        await asyncio.sleep(0)  # a source that always has data would otherwise starve the event loop
 
 
 def _ids_of(volumes: Sequence[Volume]) -> list[VolumeId]:

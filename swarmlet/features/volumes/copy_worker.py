@@ -13,7 +13,8 @@ from msgspec import Struct, field
 from swarmlet._util.channel import run_with_background
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event, wait_until
 from swarmlet.errors import SwarmletError
-from swarmlet.features.volumes.actions import ActionRunner, count_bytes
+from swarmlet.features.volumes.actions import ActionRunner
+from swarmlet.features.volumes.copying import count_bytes
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import RETRY_BACKOFF, Action, ActionKind, CopyFacts, CopyPlanner
 from swarmlet.features.volumes.errors import PermanentError, TransferFailed

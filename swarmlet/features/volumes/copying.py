@@ -3,7 +3,7 @@
 import asyncio
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import AsyncIterable, AsyncIterator, Callable
 from pathlib import Path
 
 from swarmlet._util import strict_paths
@@ -22,6 +22,16 @@ WATCH_INTERVAL_S = 0.05
 
 def ignore_progress(_copied_bytes: int, _total_bytes: int) -> None:
     """Discard a progress report."""
+
+
+async def count_bytes(chunks: AsyncIterable[bytes], progress: Progress) -> AsyncIterator[bytes]:
+    """Pass on the chunks of a stream of unknown size, and report the progress."""
+    copied_bytes = 0
+    async for chunk in chunks:
+        copied_bytes += len(chunk)
+        progress(copied_bytes, 0)  # a total of 0 means unknown
+        yield chunk
+        await asyncio.sleep(0)  # a source that always has data would otherwise starve the event loop
 
 
 def read_disk_space(path: Path) -> DiskSpace:

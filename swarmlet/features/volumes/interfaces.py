@@ -81,6 +81,7 @@ class VolumeFiles(Protocol):
         snapshot: str | None = None,
         operation: str | None = None,
         files: Mapping[str, str] | None = None,
+        is_cached: bool = False,
     ) -> AbstractAsyncContextManager[JailedProgram]:
         """Run restic on a snapshot, or on an operation's emptied incoming copy, which it sees as `/data`."""
 

@@ -79,7 +79,8 @@ class SnapshotSets:
         """Take the snapshots of this node's volumes, with their writers frozen."""
         when_ready = partial(request.barrier.wait, Stage.READY) if request.barrier else None
         freeze = partial(self._writers.freeze, [ref.id for ref in refs], when_ready=when_ready)
-        await self._store.take_snapshots(refs, request, freeze, progress)
+        idle_volumes = [ref.id for ref in refs if self._writers.is_idle(ref.id)]
+        await self._store.take_snapshots(refs, request._replace(idle_volumes=idle_volumes), freeze, progress)
 
     async def coordinate(
         self,

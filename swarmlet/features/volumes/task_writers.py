@@ -112,6 +112,11 @@ class VolumeWriters:
             if new_starts or not all(map(_is_settled, runners_after)):
                 raise StorageError("a task of the volumes has started during the snapshot")
 
+    def is_idle(self, volume: VolumeId) -> bool:
+        """Return whether it is known that no container writes to a volume now."""
+        runners = self._tasks.find_writers([volume])
+        return runners is not None and not any(runner.task_state.is_active for runner in runners)
+
     async def have_started(self, volume: VolumeId) -> bool:
         """Return whether a volume has writers, and all have finished their start."""
         statuses = self._tasks.statuses

@@ -21,5 +21,8 @@ class Writers(Protocol):
         `when_ready` is awaited just before the freeze, once nothing on this node can delay that any more.
         """
 
+    def is_idle(self, volume: VolumeId) -> bool:
+        """Return whether it is known that no container writes to a volume now."""
+
     async def have_started(self, volume: VolumeId) -> bool:
         """Return whether a volume has writers, and all have finished their start."""

@@ -27,8 +27,9 @@ its exit code does not tell whether it finished its work.
 13. A task that awaits its dependencies (see `order`) gets its image and its container, but stays pending.
 """
 
+from swarmlet.model.clone_purposes import find_reserved_purpose
 from swarmlet.model.exclusive import EXPIRY_GRACE_S, STOP_AHEAD_S
-from swarmlet.model.ids import TaskId
+from swarmlet.model.ids import TaskId, stack_of
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.quantities import format_name_list
@@ -190,7 +191,9 @@ class TaskStateMachine:
         is_planned = state.desired is DesiredLocalTask.STOP or (state.is_host_stopping and not self._is_lease_expiring)
         service_drain_s = state.task.template.drain_s if state.task and is_planned else 0.0
         drain_s = service_drain_s or self.settings.drain_s  # 0 means the node's default
-        if withdrawn_at is not None and self._must_wait_until(withdrawn_at + drain_s, now):
+        # No user is connected to the clone of a rehearsal or of a test restore.
+        has_clients = not (state.task and find_reserved_purpose(stack_of(state.task.service)))
+        if has_clients and withdrawn_at is not None and self._must_wait_until(withdrawn_at + drain_s, now):
             return
 
         assert state.container is not None

@@ -54,6 +54,9 @@ class Node:
     async def flush(self, volumes: Collection[VolumeId]) -> str:
         return ""
 
+    def is_idle(self, volume: VolumeId) -> bool:
+        return False
+
     async def have_started(self, volume: VolumeId) -> bool:
         return True
 

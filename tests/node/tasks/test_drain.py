@@ -35,3 +35,13 @@ def test_task_without_ports_is_drained_when_service_discovery_is_on() -> None:
     bench.assign(stopped(bench.task))
 
     assert_stops_after(bench, 1.0)
+
+
+@pytest.mark.parametrize("stack", ["rehearsal--shop-3f2b69", "restore-test--shop-3f2b69"])
+def test_a_temporary_clone_has_no_clients_to_drain(stack: str) -> None:
+    task = a_task(port=80).model_copy(update={"service": f"{stack}.web"})
+    bench = TaskHarness.of(task, drain_s=1.0).run()
+
+    bench.assign(stopped(task))
+
+    assert isinstance(bench.operation, StopContainer)

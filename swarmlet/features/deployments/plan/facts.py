@@ -20,7 +20,13 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 
 async def gather_facts(
-    agent: AgentContext, inputs: ReconcileInput, parsed: ParsedRequest, request: PlanRequest, *, is_dry_run: bool
+    agent: AgentContext,
+    inputs: ReconcileInput,
+    parsed: ParsedRequest,
+    request: PlanRequest,
+    *,
+    is_dry_run: bool,
+    judges_snapshot: bool,
 ) -> PlanFacts:
     """Examine a deploy, and measure what it touches. Raises `AdmissionError` for an impossible dump or conversion."""
     state = inputs.state
@@ -29,7 +35,7 @@ async def gather_facts(
     findings = await run_in_deploy_thread(collect_findings, inputs, agent.vault, parsed, request)
 
     volumes = list_volumes_to_measure(state, request)
-    estimates = await estimate_snapshot(agent, volumes) if volumes else []
+    estimates = await estimate_snapshot(agent, volumes) if judges_snapshot else []
     conversions = ConversionPlan()
     if needs_data_measurements(state, request):
         conversions = await plan_conversions(agent, state, request.after, stack)

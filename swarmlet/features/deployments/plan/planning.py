@@ -62,8 +62,8 @@ class Planner:
         return cls(agent, inputs, await parse_request(agent, stack, inputs))
 
     async def plan(self, deployment: Deployment) -> Plan:
-        """Return what a deployment would do now, without passing the gate."""
-        _, plan = await self._plan(deployment, is_dry_run=False)
+        """Return what a deployment would do now, without passing the gate. Its snapshot is assumed to fit."""
+        _, plan = await self._plan(deployment, is_dry_run=False, judges_snapshot=False)
         return plan
 
     async def preview(self, deployment: Deployment, awaited_digests: Collection[str] = ()) -> tuple[Plan, Transaction]:
@@ -120,8 +120,10 @@ class Planner:
         """Do what follows a committed step, and return the hosts whose certificate has changed."""
         return await complete_deploy(self._agent, self._parsed) if step.applies_changes else []
 
-    async def _plan(self, deployment: Deployment, *, is_dry_run: bool) -> tuple[ClusterSnapshot, Plan]:
-        """Return a plan, and the cluster for which it was made."""
+    async def _plan(
+        self, deployment: Deployment, *, is_dry_run: bool, judges_snapshot: bool = True
+    ) -> tuple[ClusterSnapshot, Plan]:
+        """Return a plan, and the cluster for which it was made. Judging the snapshot visits every file."""
         agent = self._agent
         try:
             resolved = await self._resolve(is_dry_run=is_dry_run)
@@ -129,7 +131,9 @@ class Planner:
             snapshot = self._take_snapshot()
             inputs = snapshot.reconcile_input
             request = await run_in_deploy_thread(select_changes, snapshot, agent.vault, key, resolved, deployment)
-            facts = await gather_facts(agent, inputs, self._parsed, request, is_dry_run=is_dry_run)
+            facts = await gather_facts(
+                agent, inputs, self._parsed, request, is_dry_run=is_dry_run, judges_snapshot=judges_snapshot
+            )
         except AdmissionError as refused:
             raise await add_source_locations(refused, self._parsed.files) from refused
         return snapshot, await run_in_deploy_thread(decide, inputs, request, facts)

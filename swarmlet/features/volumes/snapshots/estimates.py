@@ -1,5 +1,6 @@
 """The cost of a snapshot of volumes, which their nodes measure on request. Gossiped sizes may be minutes old."""
 
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 
@@ -10,7 +11,7 @@ from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core.health import find_used_bytes
 from swarmlet.model.ids import NodeId
 from swarmlet.model.snapshot_estimates import SnapshotEstimate
-from swarmlet.model.volumes import MANAGED_CLASSES, Volume
+from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeClass
 from swarmlet.workloads.controllers.volumes.data_nodes import is_available
 
 
@@ -24,6 +25,19 @@ async def estimate_snapshot(agent: AgentContext, volumes: Sequence[Volume]) -> l
     for volume in volumes:
         volumes_by_node[volume.node].append(volume)
     return await run_all(*(_ask_node(calls, node, volumes_by_node[node]) for node in sorted(volumes_by_node)))
+
+
+async def time_last_pass(agent: AgentContext, volumes: Sequence[Volume]) -> float | None:
+    """Return the seconds that the last pass of a snapshot takes at least, or None if a node could not measure that.
+
+    That pass visits every file of the plain volumes, as an estimate does.
+    """
+    plain_volumes = [volume for volume in volumes if volume.volume_class is VolumeClass.LOCAL]
+    began_at = time.monotonic()
+    estimates = await estimate_snapshot(agent, plain_volumes)
+    if any(estimate.error for estimate in estimates):
+        return None
+    return time.monotonic() - began_at if estimates else 0.0
 
 
 async def measure_size(agent: AgentContext, volume: Volume) -> int | None:

@@ -23,6 +23,8 @@ ENTRY_WORK_BYTES = 8 << 10
 """Visiting and linking a file takes about as long as copying this much."""
 SAMPLE_BYTES_MIN = 128 << 20
 """The time of a smaller copy says more about other programs' unwritten data than about the disk."""
+RECALL_S = 120.0
+"""For how long one walk of a volume can stand in for another. A deployment's steps follow each other within it."""
 
 
 class MirrorTrees(NamedTuple):
@@ -46,34 +48,59 @@ class Forecast:
     """The name of the snapshot that each plain volume would share files with."""
 
 
+@dataclass(frozen=True)
+class Walk:
+    """What the latest walk of a volume's files has shown."""
+
+    ended_at: float
+    """A monotonic time."""
+    cost: Cost
+    """The work that was left for the next pass."""
+    pass_s: float | None = None
+    """The duration of the walk if it was a pass, which has brought the snapshot up to date."""
+
+
 class Mirrors:
     """Runs and measures the passes into plain snapshots."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._rate_file = disk.directory / RATE_NAME
+        self._walks: dict[MirrorTrees, Walk] = {}
 
     async def estimate(self, volumes: Sequence[MirrorTrees]) -> Cost:
         """Measure the work of the next pass. This visits every file, but reads none."""
-        total = Cost()
+        costs = []
         for trees in volumes:
             output = await self._disk.helper.run("estimate-mirror", timeout_s=JOB_TIMEOUT_S, **self._locate(trees))
-            cost = Cost(**json.loads(output))
-            total.size_bytes += cost.size_bytes
-            total.copy_bytes += cost.copy_bytes
-            total.read_bytes += cost.read_bytes
-            total.entry_count += cost.entry_count
-        return total
+            costs.append(Cost(**json.loads(output)))
+            self._remember(trees, Walk(time.monotonic(), costs[-1]))
+        return sum_costs(costs)
 
-    async def run_pass(self, trees: MirrorTrees, count: Callable[[int], None], *, is_final: bool) -> None:
-        """Update a snapshot. After a final pass, during which nothing may write, it equals the live data."""
+    def recall(self, trees: MirrorTrees) -> Walk | None:
+        """Return a recent walk for this snapshot, or else the one of a forecast. It may be out of date."""
+        self._forget_old_walks()
+        return self._walks.get(trees) or self._walks.get(trees._replace(snapshot=None))
+
+    async def run_pass(self, trees: MirrorTrees, count: Callable[[int], None], *, is_final: bool) -> int:
+        """Update a snapshot, and return about how many bytes that has read.
+
+        After a final pass, during which nothing may write, the snapshot equals the live data.
+        """
         arguments = self._locate(trees)
+        earlier = self.recall(trees)
+        # A failed pass leaves more work than any earlier walk has seen.
+        self._walks.pop(trees, None)
+        self._walks.pop(trees._replace(snapshot=None), None)
+        began_at = time.monotonic()
+        read_bytes = 0
         try:
             async with (
                 asyncio.timeout(JOB_TIMEOUT_S),
                 self._disk.helper.start("mirror", is_final=is_final, **arguments) as job,
             ):
                 while steps := await job.read():
+                    read_bytes += len(steps) * PROGRESS_STEP_BYTES
                     count(len(steps) * PROGRESS_STEP_BYTES)
                 await job.wait()
         except TimeoutError:
@@ -82,6 +109,10 @@ class Mirrors:
             if not is_final:  # such a pass begins with a sync
                 await self._discard([trees])
             raise
+        if earlier and not is_final:
+            now = time.monotonic()
+            self._remember(trees, Walk(now, Cost(size_bytes=earlier.cost.size_bytes), pass_s=now - began_at))
+        return read_bytes
 
     async def sync(self, volumes: Sequence[MirrorTrees]) -> None:
         """Write snapshots to disk. One call covers all that are on the same file system."""
@@ -96,6 +127,7 @@ class Mirrors:
     async def _discard(self, volumes: Sequence[MirrorTrees]) -> None:
         """Delete snapshots after a failed sync. The next one would succeed although their data is lost."""
         for trees in volumes:
+            self._walks.pop(trees, None)
             if trees.snapshot:
                 await self._disk.remove_files(trees.volume, trees.snapshot)
 
@@ -107,9 +139,17 @@ class Mirrors:
 
     async def learn_rate(self, volumes: Sequence[MirrorTrees], cost: Cost, began: float) -> None:
         """Time a large copy that began at a monotonic time and has just ended. The rate survives a restart."""
-        if cost.copy_bytes >= SAMPLE_BYTES_MIN:
+        if volumes and cost.copy_bytes >= SAMPLE_BYTES_MIN:
             await self.sync(volumes)  # or else the rate would be that of the page cache
             await self._disk.call(self._write_rate, _count_work_bytes(cost) / (time.monotonic() - began))
+
+    def _remember(self, trees: MirrorTrees, walk: Walk) -> None:
+        self._forget_old_walks()
+        self._walks[trees] = walk
+
+    def _forget_old_walks(self) -> None:
+        oldest = time.monotonic() - RECALL_S
+        self._walks = {trees: walk for trees, walk in self._walks.items() if walk.ended_at > oldest}
 
     def _read_rate(self) -> int:
         try:
@@ -127,6 +167,17 @@ class Mirrors:
         """Return the names by which the helper knows the trees."""
         roles = {"live": trees.live, "snapshot": trees.snapshot, "base": trees.base}
         return {role: self._disk.locate(trees.volume, tree) if tree else None for role, tree in roles.items()}
+
+
+def sum_costs(costs: Sequence[Cost]) -> Cost:
+    """Add up the work for several volumes."""
+    total = Cost()
+    for cost in costs:
+        total.size_bytes += cost.size_bytes
+        total.copy_bytes += cost.copy_bytes
+        total.read_bytes += cost.read_bytes
+        total.entry_count += cost.entry_count
+    return total
 
 
 def _count_work_bytes(cost: Cost) -> int:

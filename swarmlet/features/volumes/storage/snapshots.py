@@ -1,7 +1,9 @@
 """Named snapshots of a group of volumes, all from one instant.
 
 A plain directory is copied while its services run, and the last changes while they are frozen. The copy is synced
-only after they have been thawed. Even a single btrfs volume needs the freeze: its snapshot lacks the buffered writes
+only after they have been thawed. Each walk of a large tree takes seconds, so a recent one is not repeated.
+
+Even a single btrfs volume needs the freeze: its snapshot lacks the buffered writes
 that arrive while it is taken, but has the synced ones. A database's row could then name an empty file.
 
 The first volume's snapshot is marked as complete last, so if it is complete, all the others are too.
@@ -9,7 +11,7 @@ The first volume's snapshot is marked as complete last, so if it is complete, al
 
 import math
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -24,7 +26,8 @@ from swarmlet.features.volumes.storage.freezing import Freeze, Work
 from swarmlet.features.volumes.storage.helper.mirror import Cost
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
-from swarmlet.features.volumes.storage.mirroring import Forecast, Mirrors, MirrorTrees
+from swarmlet.features.volumes.storage.mirroring import Forecast, Mirrors, MirrorTrees, sum_costs
+from swarmlet.model.ids import VolumeId
 from swarmlet.model.snapshot_names import UNFINISHED_POINT_NAME, SnapshotKind, find_snapshot_kind, name_point
 from swarmlet.model.volumes import SHORT_OF_SPACE_RESERVES, VolumeRef
 
@@ -51,6 +54,8 @@ class SnapshotRequest(NamedTuple):
     """Only copy the data while its writers run, and leave the snapshots incomplete for a later request to resume."""
     barrier: Barrier | None = None
     """Joins this node's snapshots to those that other nodes take at the same instant."""
+    idle_volumes: Collection[VolumeId] = ()
+    """The volumes whose writers have all stopped. This only saves passes: the freeze does not rely on it."""
 
 
 class _VolumeSnapshot(NamedTuple):
@@ -114,16 +119,15 @@ class Snapshotter:
             parts = []
             for ref in refs:
                 parts.append(await self._begin_snapshot(ref, request, in_use))
-            plain_directories = [part for part in parts if not part.data.is_btrfs]
             cost = await self._check_space(parts, request)
             count_copied_bytes = _track_progress(cost, progress)
-            space_watchers = [watch_space(self._disk.directory)] if plain_directories else []
+            space_watchers = [watch_space(self._disk.directory)] if _list_mirror_trees(parts) else []
             if request.is_preparation:
-                copy = self._copy_while_running(plain_directories, cost, count_copied_bytes)
+                copy = self._copy_while_running(_list_mirror_trees(parts), cost, count_copied_bytes)
                 await run_with_background(copy, *space_watchers)
                 return
             pause_s = await run_with_background(
-                self._fill_snapshots(parts, freeze, request.barrier, cost, count_copied_bytes), *space_watchers
+                self._fill_snapshots(parts, freeze, request, cost, count_copied_bytes), *space_watchers
             )
 
             # Host clock: snapshots expire by it, also on a node that is cut off.
@@ -192,6 +196,8 @@ class Snapshotter:
         if not plain_directories:
             return Cost()
 
+        if recalled := await self._recall_cost(plain_directories):
+            return recalled
         cost = await self._mirrors.estimate(plain_directories)
         if find_snapshot_kind(request.name) is SnapshotKind.CLONE:
             # It is outside the clone's limit, and must not bring the disk to where production's snapshots are dropped.
@@ -206,37 +212,65 @@ class Snapshotter:
             await self._disk.require_space(cost.copy_bytes, is_btrfs=False)
         return cost
 
+    async def _recall_cost(self, plain_directories: Sequence[MirrorTrees]) -> Cost | None:
+        """Return a recent measurement, if the snapshot fits with room to spare even though every file has changed."""
+        walks = list(filter(None, map(self._mirrors.recall, plain_directories)))
+        if len(walks) < len(plain_directories):
+            return None
+        cost = sum_costs([walk.cost for walk in walks])
+        worst_bytes = cost.size_bytes + cost.copy_bytes
+        try:
+            await self._disk.call(check_space, self._disk.directory, worst_bytes, SHORT_OF_SPACE_RESERVES)
+        except NotEnoughSpace:
+            return None
+        return cost
+
     async def _fill_snapshots(
         self,
         parts: Sequence[_VolumeSnapshot],
         freeze: Freeze,
-        barrier: Barrier | None,
+        request: SnapshotRequest,
         cost: Cost,
         count: Callable[[int], None],
     ) -> float:
         """Copy the data into the snapshots, and return for how many seconds the writers were frozen."""
-        pass_s = await self._copy_while_running([part for part in parts if not part.data.is_btrfs], cost, count)
+        pass_s = 0.0
+        outdated = []
+        for trees in _list_mirror_trees(parts):
+            walk = self._mirrors.recall(trees)
+            # Another pass over a prepared volume would only prolong the downtime of its stopped services.
+            if walk and walk.pass_s is not None and trees.volume in request.idle_volumes:
+                pass_s += walk.pass_s
+            else:
+                outdated.append(trees)
+        pass_s += await self._copy_while_running(outdated, cost, count)
         limit_s = min(max(FREEZE_LIMIT_MIN_S, FREEZE_LIMIT_FACTOR * pass_s), FREEZE_LIMIT_MAX_S)
-        return await self._copy_while_frozen(parts, freeze, barrier, limit_s, count)
+        return await self._copy_while_frozen(parts, freeze, request.barrier, limit_s, count)
 
     async def _copy_while_running(
-        self, parts: Sequence[_VolumeSnapshot], cost: Cost, count: Callable[[int], None]
+        self, plain_directories: Sequence[MirrorTrees], cost: Cost, count: Callable[[int], None]
     ) -> float:
-        """Copy until little is left, and return how long the last pass took."""
-        plain_directories = _list_mirror_trees(parts)
+        """Copy until little is left, and return how long the volumes' last passes took together."""
         copy_began = time.monotonic()
-        pass_s = math.inf
+        durations_s: dict[MirrorTrees, float] = {}
+        pending = plain_directories
+        round_s = math.inf
         for _ in range(PASSES_MAX):
-            began = time.monotonic()
-            for trees in plain_directories:
-                await self._mirrors.run_pass(trees, count, is_final=False)
-            previous_pass_s = pass_s
-            pass_s = time.monotonic() - began
+            previous_round_s = round_s
+            round_s = 0.0
+            changed = []
+            for trees in pending:
+                began = time.monotonic()
+                if await self._mirrors.run_pass(trees, count, is_final=False):
+                    changed.append(trees)
+                durations_s[trees] = time.monotonic() - began
+                round_s += durations_s[trees]
             # Visiting many files, or comparing a busy database, takes as long in every pass.
-            if pass_s < QUICK_PASS_S or pass_s > previous_pass_s / 2:
+            if round_s < QUICK_PASS_S or round_s > previous_round_s / 2:
                 break
+            pending = changed
         await self._mirrors.learn_rate(plain_directories, cost, copy_began)
-        return pass_s
+        return sum(durations_s.values())
 
     async def _copy_while_frozen(
         self,

@@ -29,7 +29,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -37,7 +37,7 @@ from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from swarmlet._util.channel import Channel
-from swarmlet.features.volumes.copying import Progress, ignore_progress, read_disk_space, watch_space
+from swarmlet.features.volumes.copying import Progress, count_bytes, ignore_progress, read_disk_space, watch_space
 from swarmlet.features.volumes.errors import CopyMismatch, CopyMissing, StorageError
 from swarmlet.features.volumes.interfaces import SnapshotDetails
 from swarmlet.features.volumes.storage import archive
@@ -51,6 +51,7 @@ from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S, connect, ope
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
 from swarmlet.features.volumes.storage.mirroring import Forecast
 from swarmlet.features.volumes.storage.replication import Replicator, SentRound, SyncOffer
+from swarmlet.features.volumes.storage.restic_cache import ResticCaches
 from swarmlet.features.volumes.storage.rsync import receive_tree, send_tree
 from swarmlet.features.volumes.storage.snapshots import MakeRoom, SnapshotRequest, Snapshotter
 from swarmlet.model.backups import Manifest
@@ -103,6 +104,7 @@ class VolumeStore:
         self._stack_copies = stack_copies
         self._replicator = Replicator(self._disk)
         self._snapshotter = Snapshotter(self._disk, make_room)
+        self._restic_caches = ResticCaches(self._disk)
         self.freezer = Freezer(directory, self.helper)
         self._stall_timeout_s = stall_timeout_s
         self._locks: WeakValueDictionary[tuple[str, ...], asyncio.Lock] = WeakValueDictionary()
@@ -413,7 +415,21 @@ class VolumeStore:
             shares_blocks = source.is_btrfs and tree.is_btrfs  # such a copy needs no extra space
             if snapshot and not shares_blocks:
                 await self._require_space_to_grow(ref.id, tree, await self._disk.measure(origin.id, source))
-            await self._copy_tree(origin.id, source, ref.id, tree, is_final, progress)
+            if snapshot and not shares_blocks and origin.id != ref.id:
+                await self._fill_clone(origin, snapshot, ref.id, tree, progress)
+            else:
+                await self._copy_tree(origin.id, source, ref.id, tree, is_final, progress)
+
+    async def _fill_clone(
+        self, origin: VolumeRef, snapshot: str, volume: VolumeId, tree: Tree, progress: Progress
+    ) -> None:
+        """Copy another volume's snapshot into an emptied tree. It cannot change, so no pass has to compare files."""
+        await self._disk.remove_files(volume, tree)
+        await self._disk.create_files(volume, tree)
+        async with aclosing(self.export_tar(origin, snapshot)) as chunks:
+            counted = count_bytes(chunks, progress)
+            await archive.extract(self.helper, self._disk.locate(volume, tree), counted, self._stall_timeout_s)
+        await self._mark_complete(volume, tree)
 
     async def import_tar(self, volume: VolumeId, operation: str, chunks: AsyncIterable[bytes]) -> None:
         """Fill an incoming copy from a tar stream, plain or gzipped, and mark it as complete."""
@@ -596,6 +612,7 @@ class VolumeStore:
         snapshot: str | None = None,
         operation: str | None = None,
         files: Mapping[str, str] | None = None,
+        is_cached: bool = False,
     ) -> AsyncIterator[Job]:
         """Run restic with the helper's privileges. It sees the volume as `/data`, the network, and no other host files.
 
@@ -605,13 +622,15 @@ class VolumeStore:
             snapshot: For `backup /data`: the snapshot to read. Default: the data.
             operation: For `restore ID --target /`: the incoming copy to empty and fill. Call `finish_incoming` next.
             files: Keys and certificates by name, which restic finds in `/run`.
+            is_cached: For `backup` and `check --with-cache`: keep the repository's index and directories on this node.
         """
         access: AbstractAsyncContextManager[Tree | None]
         if operation:
             access = self._fill_incoming(ref.id, operation, starts_empty=True)
         else:
             access = self._open_for_reading(ref, snapshot)
-        async with access as tree:
+        cache = self._restic_caches.lend(ref.id) if is_cached else nullcontext()
+        async with access as tree, cache as cache_tree:
             if tree is None:
                 raise CopyMismatch(f"the incoming copy of volume {ref.name} is already complete")
             async with self.helper.start(
@@ -620,6 +639,7 @@ class VolumeStore:
                 arguments=list(arguments),
                 environment=dict(environment),
                 files=dict(files or {}),
+                **({"cache_tree": cache_tree} if cache_tree else {}),
             ) as job:
                 job.close_input()
                 yield job

@@ -28,6 +28,7 @@ from swarmlet.features.volumes.storage.helper.linux import (
 )
 
 DATA = "/data"
+CACHE = "/cache"
 CLONE_NEWNS = 1 << 17
 CLONE_NEWIPC = 1 << 27
 CLONE_NEWUSER = 1 << 28
@@ -72,6 +73,7 @@ def enter_jail(
     capabilities: Collection[int] = FILE_CAPABILITIES,
     network_files: Mapping[str, str] | None = None,
     programs: Collection[str] = (),
+    cache: Path | None = None,
 ) -> None:
     """Continue in a child process that sees `path` as `/data`. The calling process exits with the child's status.
 
@@ -79,22 +81,23 @@ def enter_jail(
         capabilities: The capabilities that a program keeps when it is executed.
         network_files: Files to create, by relative path. If given, the jail also gets the network and `/tmp`.
         programs: Paths to share besides the system's.
+        cache: A directory to share as `/cache`, for writing.
     """
     has_network = network_files is not None
     _enter_namespaces(has_network)
-    # Open the directory now, because the next mount hides it. Its descriptor is bind-mounted at `data` below.
-    source = os.open(path, os.O_PATH | os.O_DIRECTORY)
-    if Path(f"/proc/self/fd/{source}").readlink() != path:
-        raise Refused(f"{path} leads through a symbolic link")
+    # Open the directories now, because the next mount may hide them.
+    source = _open_directory(path)
+    cache_source = _open_directory(cache) if cache else None
 
     # Build the new root on a tmpfs. Any directory would do as its mount point, since the mount is private.
     root = path.parent
     mount("tmpfs", root, MS_NOSUID | MS_NODEV, "tmpfs", "mode=755,size=1m")
     os.chdir(root)
-    for name in ("data", "etc", "proc", "tmp"):
+    for name in ("etc", "proc", "tmp"):
         Path(name).mkdir()
-    bind(f"/proc/self/fd/{source}", "data", MS_NOSUID | MS_NODEV | MS_NOEXEC | (0 if is_writable else MS_RDONLY))
-    os.close(source)
+    _share_directory(source, "data", is_writable=is_writable)
+    if cache_source is not None:
+        _share_directory(cache_source, "cache", is_writable=True)
 
     network_paths = NETWORK_PATHS if has_network else ()
     _share_paths({*PROGRAM_PATHS, *DEVICES, *network_paths, *programs})
@@ -138,6 +141,20 @@ def enter_sandbox(root: Path, programs: Collection[str]) -> None:
         os.setgid(user)
         os.setuid(user)
         call("prctl", PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)  # setuid has cleared the parent-death signal
+
+
+def _open_directory(path: Path) -> int:
+    descriptor = os.open(path, os.O_PATH | os.O_DIRECTORY)
+    if Path(f"/proc/self/fd/{descriptor}").readlink() != path:
+        raise Refused(f"{path} leads through a symbolic link")
+    return descriptor
+
+
+def _share_directory(descriptor: int, name: str, *, is_writable: bool) -> None:
+    """Mount an open directory in the new root, and close it."""
+    Path(name).mkdir()
+    bind(f"/proc/self/fd/{descriptor}", name, MS_NOSUID | MS_NODEV | MS_NOEXEC | (0 if is_writable else MS_RDONLY))
+    os.close(descriptor)
 
 
 def _enter_namespaces(has_network: bool) -> None:

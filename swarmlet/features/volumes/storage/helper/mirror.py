@@ -95,11 +95,12 @@ class Mirror:
 
             cost.entry_count += 1
             cost.copy_bytes += INDEX_ENTRY_BYTES
-            is_shareable = self._is_shareable(path, status)
-            if not (is_shareable and self._base_index[path] == state):
-                cost.read_bytes += size_bytes
+            if self._is_proven_by_base(path, status, state):
+                continue
+
+            cost.read_bytes += size_bytes
             # A file that looks unchanged nearly always is. If it is not, the caller's watch on the free space applies.
-            if not is_shareable:
+            if not self._is_shareable(path, status):
                 present = _find_status(self._snapshot_root + path) if self._snapshot else None
                 present_bytes = present.st_blocks * 512 if present and present.st_nlink == 1 else 0
                 cost.copy_bytes += max(0, size_bytes - present_bytes)
@@ -126,6 +127,8 @@ class Mirror:
             elif (first_path := self._find_first_path(path, status)) != path:
                 self._link(self._snapshot_root + first_path, path)
                 continue
+            elif not is_current and self._link_proven_file(path, status, state):
+                is_current = True
             elif not is_current:
                 try:
                     is_current = self._update_file(path, status, count, is_final=is_final)
@@ -169,6 +172,21 @@ class Mirror:
                 os.mkdir(target)
         for name in set(os.listdir(target)).difference(names):
             self._remove(f"{path}/{name}")
+
+    def _is_proven_by_base(self, path: str, status: os.stat_result, state: str) -> bool:
+        """Return whether a regular file has not changed since the base was taken."""
+        return self._base_index.get(path) == state and stat.S_ISREG(status.st_mode)
+
+    def _link_proven_file(self, path: str, status: os.stat_result, state: str) -> bool:
+        """Share an unchanged file with one system call. Return False for any case that `_update_file` must examine."""
+        if status.st_nlink > 1 or not self._is_proven_by_base(path, status, state):
+            return False
+        try:
+            os.link(self._base_root + path, self._snapshot_root + path, follow_symlinks=False)
+        except OSError:
+            return False
+        self._stale_directories.add(path.rpartition("/")[0])
+        return True
 
     def _update_file(self, path: str, status: os.stat_result, count: Callable[[int], None], *, is_final: bool) -> bool:
         """Share or copy anything but a directory. Return whether the base's index has proved it to be unchanged."""

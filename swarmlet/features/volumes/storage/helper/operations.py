@@ -79,6 +79,7 @@ from swarmlet.features.volumes.storage.helper.subvolumes import (
     open_directory,
 )
 
+RESTIC_CACHE_NAME = "restic.cache"
 RSYNC_OPTIONS = (
     *("--recursive", "--links", "--perms", "--times", "--owner", "--group", "--devices", "--specials", "--numeric-ids"),
     *("--hard-links", "--acls", "--xattrs", "--sparse", "--delete"),
@@ -305,14 +306,22 @@ def _merge(directory: Path, tree: str, is_fill: bool) -> str:
     return json.dumps(result, ensure_ascii=False)
 
 
-def _back_up(directory: Path, tree: str, **request: Any) -> None:
-    run_restic(_resolve_data(directory, tree), "backup", **request)
+def _back_up(directory: Path, tree: str, cache_tree: str | None = None, **request: Any) -> None:
+    """Back up a tree, or check its repository. restic's cache is in `cache_tree`, and is deleted together with it."""
+    cache = _resolve(directory, cache_tree) / RESTIC_CACHE_NAME if cache_tree else None
+    if cache:
+        cache.mkdir(exist_ok=True)
+    run_restic(_resolve_data(directory, tree), is_restore=False, cache=cache, **request)
+
+
+def _remove_restic_cache(directory: Path, tree: str) -> None:
+    run("rm", "-rf", _resolve(directory, tree) / RESTIC_CACHE_NAME)
 
 
 def _restore(directory: Path, tree: str, **request: Any) -> None:
     data = _resolve_data(directory, tree)
     _lock(data.parent)
-    run_restic(data, "restore", **request)
+    run_restic(data, is_restore=True, cache=None, **request)
 
 
 # Snapshots of plain directories
@@ -587,6 +596,7 @@ OPERATIONS: dict[str, Callable[..., str | None]] = {
     "merge": _merge,
     "restic-backup": _back_up,
     "restic-restore": _restore,
+    "remove-restic-cache": _remove_restic_cache,
     "sandbox": run_in_sandbox,
     "stage": hold_staged,
     "mount-confined": mount_disk,

@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 
 from swarmlet.features.volumes.storage.helper import NAME_PATTERN, Refused
-from swarmlet.features.volumes.storage.helper.jail import enter_jail
+from swarmlet.features.volumes.storage.helper.jail import CACHE, enter_jail
 from swarmlet.features.volumes.storage.helper.linux import execute
 
 # The only options and environment variables that a request may pass. Others could make restic run a command.
@@ -25,6 +25,7 @@ OPTIONS = {
     "--parent",
     "--target",
     "--cacert",
+    "--with-cache",
 }
 VARIABLES = (
     r"RESTIC_(REPOSITORY|PASSWORD|PROGRESS_FPS)|AWS_(ACCESS_KEY_ID|SECRET_ACCESS_KEY|DEFAULT_REGION)|GOMAXPROCS|GOGC"
@@ -40,9 +41,15 @@ ServerAliveInterval 15
 
 
 def run_restic(
-    data: Path, command: str, arguments: list[str], environment: dict[str, str], files: dict[str, str]
+    data: Path,
+    arguments: list[str],
+    environment: dict[str, str],
+    files: dict[str, str],
+    *,
+    is_restore: bool,
+    cache: Path | None = None,
 ) -> None:
-    """Replace this process with `restic backup` or `restic restore`. `arguments` starts with that command."""
+    """Replace this process with `restic restore`, or else with `backup` or `check`. `arguments` starts with that."""
     # Collect everything in the request that is not allowed. The error names the first item.
     refused = []
     for argument in arguments:
@@ -59,10 +66,10 @@ def run_restic(
         refused.append("a host key alias that is not a host's name")
     if refused:
         raise Refused(f"the helper does not run restic with {refused[:1]}")
-    if arguments[:1] != [command]:
+    if not arguments or arguments[0] not in (("restore",) if is_restore else ("backup", "check")):
         raise Refused(f"the helper does not run restic with {arguments[:1]}")
 
     jail_files = {f"run/{name}": content for name, content in files.items()}
     jail_files["etc/ssh/ssh_config"] = f"{SSH_CONFIG}HostKeyAlias {alias}\n"
-    enter_jail(data, is_writable=command == "restore", network_files=jail_files)
-    execute("restic", "--no-cache", *arguments, environment=environment)
+    enter_jail(data, is_writable=is_restore, network_files=jail_files, cache=cache)
+    execute("restic", f"--cache-dir={CACHE}" if cache else "--no-cache", *arguments, environment=environment)
