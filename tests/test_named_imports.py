@@ -21,14 +21,16 @@ LAYERS = next(contract["layers"] for contract in CONTRACTS if contract.get("cont
 """From the highest to the lowest."""
 
 MODULE_NAME = re.compile(r"""["'](swarmlet(?:\.\w+)+)["':]""")
-IMPORT_FUNCTION = re.compile(r"\b(import_module|import_in_thread|__import__|run_module)\b")
+IMPORT_FUNCTION = re.compile(r"\b(import_module|load_module|__import__|run_module)\b")
 
 STARTED_PROGRAMS = {("features/git/repository.py", "swarmlet.main.git_runner")}
 """Entry points that a lower layer starts in a new process."""
 LOADERS = {
     "main/cli.py",  # the commands that features declare
     "cluster/duty.py",  # the modules that duties declare
-    "_util/interpreter.py",  # `import_in_thread` itself
+    "main/features.py",  # the routes that features declare
+    "api/route_modules.py",  # likewise
+    "_util/loading.py",  # `load_module` itself
     "features/machines/providers/factory.py",  # the providers beside it
 }
 """The files that may import a module whose name they compute."""
@@ -91,7 +93,7 @@ def test_no_source_evades_the_layers_by_naming_a_module() -> None:
         ('importlib.import_module("swarmlet." + layer)', True),
         ('to_thread(import_module, "...main.cli", __package__)', True),
         ('to_thread(import_module, "swarmlet.features.git.follower")', False),
-        ('import_in_thread("swarmlet.api.openapi")', False),
+        ('load_module("swarmlet.api.openapi")', False),
     ],
 )
 def test_a_planted_evasion_is_found(source: str, is_evasion: bool) -> None:

@@ -10,7 +10,6 @@ import gc
 import os
 import resource
 import sys
-from importlib import import_module
 
 from swarmlet._util.connection_budget import DESCRIPTORS_USED_MAX
 
@@ -117,8 +116,3 @@ async def trim_heap_periodically() -> None:
     while trim is not None:
         await asyncio.to_thread(trim, 0)
         await asyncio.sleep(TRIM_INTERVAL_S)
-
-
-async def import_in_thread(module: str) -> None:
-    """Import a module that is loaded only on demand, so that a later `import` does not block the event loop."""
-    await asyncio.to_thread(import_module, module)

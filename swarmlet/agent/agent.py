@@ -21,6 +21,7 @@ from swarmlet.agent.components.reachability import ReachabilityComponent
 from swarmlet.agent.components.watchdog import WatchdogComponent
 from swarmlet.agent.from_config import load_outbound_rules, open_runtime
 from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.route_modules import RouteModule
 from swarmlet.api.routes import Routes
 from swarmlet.cluster.duty import DutyRunner
 from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
@@ -79,7 +80,7 @@ class Agent:
         self._components: list[AgentComponent] = [
             context.provide(component) for component in (cluster, self._reachability, audit, identity)
         ]
-        routes: list[Routes] = []
+        routes: list[Routes | RouteModule] = []
         for feature in features:
             self._components += [context.provide(build(context)) for build in feature.components]
             routes += feature.routes

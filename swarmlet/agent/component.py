@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from swarmlet._util.supervision import Loop
 from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.route_modules import RouteModule
 from swarmlet.api.routes import Routes
 from swarmlet.cluster.duty import LeaderDuty
 from swarmlet.node.config import Config
@@ -60,6 +61,7 @@ class AgentComponent:
 class AgentParts(NamedTuple):
     """The parts of a feature that run in the agent."""
 
-    routes: Sequence[Routes] = ()
+    routes: Sequence[Routes | RouteModule] = ()
+    """A `RouteModule` loads at its first request. Only routes with a `setup` must be imported here."""
     components: Sequence[Callable[[AgentContext], AgentComponent]] = ()
     """Constructors. Each registers its RPCs, and can `get` earlier components and their services."""

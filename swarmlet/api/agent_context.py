@@ -200,6 +200,12 @@ class AgentContext(Struct, frozen=True):
         service: T = self.services[kind]
         return service
 
+    def get_or_create(self, kind: Callable[["AgentContext"], T]) -> T:
+        """Return the agent's one result of a constructor, which runs at its first use. Use it in lazily loaded code."""
+        if kind not in self.services:
+            self.provide(kind(self), kind)
+        return self.get(kind)
+
     def admission_context(self) -> AdmissionContext:
         """Return the node-dependent inputs for admission checks."""
         observed = self.membership.observed()

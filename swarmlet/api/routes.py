@@ -96,9 +96,6 @@ class Routes:
                 yield web.route(endpoint.method, endpoint.dry_run_path, handler)
 
 
-ROUTES = web.AppKey[tuple[Routes, ...]]("routes")
-
-
 def get_reply_model(endpoint: Endpoint[Any, Any, Any]) -> type[BaseModel] | None:
     """Return the model of an endpoint's JSON response, or None if it has none."""
     if get_origin(endpoint.reply) is list:

@@ -36,7 +36,8 @@ from swarmlet.api.agent_context import AGENT, LISTEN_ADDRESS, AgentContext
 from swarmlet.api.call import VIEW_LOCK
 from swarmlet.api.connections import IDLE_TIMEOUT_S, ApiListener, body_middleware
 from swarmlet.api.problems import NODE_NAME, problem_middleware
-from swarmlet.api.routes import ROUTES, Routes
+from swarmlet.api.route_modules import ROUTE_LOADER, RouteLoader, RouteModule
+from swarmlet.api.routes import Routes
 from swarmlet.cluster.transport.listener import IPV4_MAPPED
 from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.model.observed import Address
@@ -59,7 +60,7 @@ async def _clock_middleware(request: web.Request, handler: Handler) -> web.Strea
 def create_api_app(
     agent: AgentContext,
     token: str | None,
-    routes: Sequence[Routes],
+    routes: Sequence[Routes | RouteModule],
     tls: ApiTls,
     requests_per_s: float = 0.0,
     sessions_file: Path | None = None,
@@ -95,11 +96,13 @@ def create_api_app(
     app.on_cleanup.append(authenticator.sessions.close)
 
     app[TUNNELS] = WeakSet()
-    app[ROUTES] = tuple(routes)
     for group in routes:
-        app.add_routes(group.definitions())
-        for set_up in group.setups:
-            set_up(app)
+        if isinstance(group, Routes):
+            app.add_routes(group.definitions())
+            for set_up in group.setups:
+                set_up(app)
+    app[ROUTE_LOADER] = RouteLoader(routes)
+    app.router.register_resource(app[ROUTE_LOADER])
     return app
 
 

@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from swarmlet._util.backoff import Backoff
 from swarmlet._util.channel import run_with_background
-from swarmlet._util.interpreter import import_in_thread
+from swarmlet._util.loading import load_module
 from swarmlet._util.task_scope import TaskScope
 from swarmlet._util.waiting import (
     ChangeSignal,
@@ -272,7 +272,7 @@ class DutyRunner:
 
         await asyncio.sleep(duty.delay_s)
         for module in duty.modules:
-            await import_in_thread(module)
+            await load_module(module)
         # The first step must see everything that earlier leaders have committed.
         await self._retry_interruptions(self._consensus.read_barrier)
 

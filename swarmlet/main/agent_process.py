@@ -1,20 +1,18 @@
 """The agent process's lifecycle, from configuration to shutdown. The agent restarts if its Raft log is superseded."""
 
 import asyncio
-import gc
 import os
 import signal
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import redirect_stderr
-from typing import get_args
 
 import structlog
 import uvloop
-from pydantic import BaseModel
 
 from swarmlet._util import interpreter
 from swarmlet._util.diagnostic_threads import start_diagnostic_threads
+from swarmlet._util.loading import build_models, list_own_modules
 from swarmlet._util.logging import configure_logging
 from swarmlet._util.packed_wheels import LIBRARIES, PackedWheelFinder
 from swarmlet._util.waiting import wait_for_event
@@ -56,7 +54,7 @@ def run_agent(config: Config) -> int:
     # Some libraries are shipped as packed wheels. This finder unpacks each one when it is first imported.
     sys.meta_path.append(PackedWheelFinder(config.data_dir.absolute() / LIBRARIES))
     features = load_features()
-    build_models()
+    build_models(list_own_modules().values())
     interpreter.tune_interpreter()
     start_diagnostic_threads()
 
@@ -69,36 +67,6 @@ def run_agent(config: Config) -> int:
         for error in _flatten_errors(group):
             sys.stderr.write(f"swarmlet: {error}\n")
     return status
-
-
-def build_models(base: type[BaseModel] = BaseModel) -> None:
-    """Build the validators of all imported models that derive from `base`.
-
-    Models are otherwise built on first use, so that the CLI starts quickly. In the agent that would stall the event
-    loop, also while it waits for a build in another thread, since pydantic has one lock for all.
-    """
-    visited: set[type[BaseModel]] = set()
-    for model in _iter_subclasses(base):
-        _build_inner_models_first(model, visited)
-        gc.collect(0)  # a build leaves cyclic garbage, which would otherwise pile up to 4 MB and be frozen
-
-
-def _iter_subclasses(base: type[BaseModel]) -> Iterator[type[BaseModel]]:
-    for model in base.__subclasses__():
-        yield model
-        yield from _iter_subclasses(model)
-
-
-def _build_inner_models_first(annotation: object, visited: set[type[BaseModel]]) -> None:
-    """Build the models in a type. A model shares the validators of those in its fields only if they exist already."""
-    if not (isinstance(annotation, type) and issubclass(annotation, BaseModel)):
-        for argument in get_args(annotation):
-            _build_inner_models_first(argument, visited)
-    elif annotation not in visited:
-        visited.add(annotation)
-        for field in annotation.model_fields.values():
-            _build_inner_models_first(field.annotation, visited)
-        annotation.model_rebuild(raise_errors=False)
 
 
 def _flatten_errors(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:

@@ -4,6 +4,7 @@ Their components are built and started in this order, and stopped in reverse. `t
 imports against it.
 """
 
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from swarmlet.features.access.feature import ACCESS
@@ -86,7 +87,7 @@ FEATURES = (
 
 
 def load_features() -> list["AgentParts"]:
-    """Import the parts of all features that run in the agent, and the task runner's in their place among them."""
+    """Import the parts of all features that an agent starts with, and the task runner's in their place among them."""
     from swarmlet.main.task_runner.parts import TASK_RUNNER
 
     parts = [feature.load() for feature in FEATURES]
@@ -96,9 +97,12 @@ def load_features() -> list["AgentParts"]:
 
 def load_routes() -> list["Routes"]:
     """Import the routes of all features."""
-    routes: list[Routes] = []
+    from swarmlet.api.route_modules import RouteModule
+
+    routes = []
     for parts in load_features():
-        routes += parts.routes
+        for group in parts.routes:
+            routes.append(import_module(group.name).routes if isinstance(group, RouteModule) else group)
     return routes
 
 

@@ -18,6 +18,7 @@ from lab.outbound import LOOPBACK_RULES
 from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.route_modules import RouteModule
 from swarmlet.api.routes import Routes
 from swarmlet.api.server import create_api_app
 from swarmlet.cluster.audit.gathering import AuditAggregator
@@ -56,7 +57,6 @@ from swarmlet.features.logs.component import LogsComponent
 from swarmlet.features.logs.endpoints import LogChunk, LogSearchQuery, LogSearchReply, LogStreamQuery
 from swarmlet.features.machines.upgrade.driver import UpgradeDriver
 from swarmlet.features.metrics.history.service import MetricsHistory
-from swarmlet.features.templates.component import TemplatesComponent
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.main.features import load_routes
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
@@ -193,7 +193,6 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                 ):
                     agent.provide(service)
                 agent.provide(DeploymentLogs(agent, network, directory / "deployment-logs"))
-                agent.provide(TemplatesComponent(agent))
                 yield agent
             finally:
                 history.close()
@@ -202,7 +201,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                 await asyncio.gather(running, return_exceptions=True)
 
 
-def an_api_app(agent: AgentContext, token: str | None, routes: Sequence[Routes]) -> web.Application:
+def an_api_app(agent: AgentContext, token: str | None, routes: Sequence[Routes | RouteModule]) -> web.Application:
     """Build the API of an agent that has no TLS certificate."""
     tls = ApiTls(ApiSettings(), lambda: agent.consensus.replica.state, issuer=None)
     return create_api_app(agent, token, routes, tls)

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from lab.cluster import ROOT
 from swarmlet.api.endpoint import PATH_PARAMETER
-from swarmlet.api.routes import ROUTES
+from swarmlet.api.route_modules import ROUTE_LOADER
 from swarmlet.cli.failures import print_error
 from swarmlet.cli.output import format_losses
 from swarmlet.errors import SwarmletError
@@ -466,7 +466,7 @@ async def test_every_route_that_deletes_has_a_scenario_or_loses_nothing(cluster:
     }
     requests = [scenario.request.replace(" ", " /v1/").partition("?")[0] for scenario in SCENARIOS]
     undeclared = set()
-    for routes in cluster.api.app[ROUTES]:
+    for routes in await cluster.api.app[ROUTE_LOADER].load_all():
         for endpoint in (route.endpoint for route in routes.items):
             pattern = PATH_PARAMETER.sub("[^/]+", endpoint.route)
             if endpoint.destroys:

@@ -15,6 +15,7 @@ from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.connections import REQUEST_TIMEOUT_S
+from swarmlet.api.route_modules import RouteModule
 from swarmlet.api.routes import Routes
 from swarmlet.api.server import ApiPort, create_api_app, serve_api
 from swarmlet.cluster.identity.api_certificates import ApiCertificates
@@ -37,7 +38,7 @@ class ApiComponent(AgentComponent):
         cluster: ClusterComponent,
         agent: AgentContext,
         token: str | None,
-        routes: Sequence[Routes],
+        routes: Sequence[Routes | RouteModule],
     ) -> None:
         self._config = config
         self._cluster = cluster

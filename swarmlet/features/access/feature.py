@@ -10,9 +10,15 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
-    from swarmlet.features.access.routes import audit, credentials, oidc
+    from swarmlet.api.route_modules import RouteModule
 
-    return AgentParts(routes=[audit.routes, credentials.routes, oidc.routes])
+    return AgentParts(
+        routes=[
+            RouteModule("swarmlet.features.access.routes.audit", ["audit"]),
+            RouteModule("swarmlet.features.access.routes.credentials", ["access", "whoami"]),
+            RouteModule("swarmlet.features.access.routes.oidc", ["login", "oidc"]),
+        ]
+    )
 
 
 ACCESS = Feature(

@@ -10,10 +10,12 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.activity.component import ActivityComponent
-    from swarmlet.features.activity.routes import routes
 
-    return AgentParts(routes=[routes], components=[ActivityComponent])
+    return AgentParts(
+        routes=[RouteModule("swarmlet.features.activity.routes", ["activity"])], components=[ActivityComponent]
+    )
 
 
 ACTIVITY = Feature(_load, commands={"events": "swarmlet.features.activity.commands"}, public=("unstored",))

@@ -10,9 +10,9 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
-    from swarmlet.features.adoption.routes import routes
+    from swarmlet.api.route_modules import RouteModule
 
-    return AgentParts(routes=[routes])
+    return AgentParts(routes=[RouteModule("swarmlet.features.adoption.routes", ["host"])])
 
 
 ADOPTION = Feature(_load, commands={"adopt": "swarmlet.features.adoption.commands.adopt"})

@@ -10,10 +10,13 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.alerts.component import AlertsComponent
-    from swarmlet.features.alerts.routes import routes
 
-    return AgentParts(routes=[routes], components=[AlertsComponent])
+    return AgentParts(
+        routes=[RouteModule("swarmlet.features.alerts.routes", ["alerts", "receivers", "silences"])],
+        components=[AlertsComponent],
+    )
 
 
 ALERTS = Feature(_load, commands={"alert": "swarmlet.features.alerts.commands"})

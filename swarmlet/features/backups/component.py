@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from swarmlet._util.interpreter import import_in_thread
+from swarmlet._util.loading import load_module
 from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import wait_until
 from swarmlet.agent.component import AgentComponent, CounterGroups
@@ -111,7 +111,7 @@ class BackupsComponent(AgentComponent):
 
     async def _run(self) -> None:
         await wait_until(lambda: _are_backups_used(self._cluster.state), self._cluster.consensus.replica.changed)
-        await import_in_thread("swarmlet.features.backups.worker")
+        await load_module("swarmlet.features.backups.worker")
         self._is_active = True
         await self._worker.run()
 
@@ -124,7 +124,7 @@ class BackupsComponent(AgentComponent):
         await self._worker.restore(operation, ref, progress)
 
     async def _convert(self, operation: VolumeOperation, _ref: VolumeRef, _progress: Progress) -> None:
-        await import_in_thread("swarmlet.features.backups.conversion")
+        await load_module("swarmlet.features.backups.conversion")
         from swarmlet.features.backups.conversion import convert_volume
 
         await convert_volume(self._cluster.consensus, self._volume_files, self._containers, operation)

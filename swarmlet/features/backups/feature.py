@@ -10,10 +10,15 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.backups.component import BackupsComponent
-    from swarmlet.features.backups.routes import routes
 
-    return AgentParts(routes=[routes], components=[BackupsComponent])
+    return AgentParts(
+        routes=[
+            RouteModule("swarmlet.features.backups.routes", ["backup-repositories", "stack-backups", "volume-backups"])
+        ],
+        components=[BackupsComponent],
+    )
 
 
 BACKUPS = Feature(

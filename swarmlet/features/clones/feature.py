@@ -10,10 +10,13 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.clones.component import ClonesComponent
-    from swarmlet.features.clones.routes import routes
 
-    return AgentParts(routes=[routes], components=[ClonesComponent])
+    return AgentParts(
+        routes=[RouteModule("swarmlet.features.clones.routes", ["clones", "stacks/*/clones", "stacks/*/lifetime"])],
+        components=[ClonesComponent],
+    )
 
 
 CLONES = Feature(

@@ -6,10 +6,8 @@ from swarmlet._util.supervision import Loop
 from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
-from swarmlet.cluster.duty import LeaderDuty
-from swarmlet.features.deployments.driver import Driver
+from swarmlet.cluster.duty import LeaderDuty, Step, Term
 from swarmlet.features.deployments.logs import DeploymentLogs
-from swarmlet.features.deployments.probation.duty import ProbationDuty
 from swarmlet.features.deployments.probation.reporting import OutcomeReporter
 from swarmlet.features.deployments.refresh.logins import LoginServer
 from swarmlet.features.deployments.witnesses import Witness
@@ -52,21 +50,33 @@ class DeploymentsComponent(AgentComponent):
         duty = LeaderDuty(
             name="deployments",
             purpose="drive deployments",
-            begin=lambda term: Driver(self._agent, self._network, self._logs, term).step,
+            begin=self._begin_driving,
             has_work=_has_work,
+            modules=("swarmlet.features.deployments.driver",),
             pause_s=PAUSE_S,
             interval_s=INTERVAL_S,
         )
         probation = LeaderDuty(
             name="probation",
             purpose="judge the deployments on probation",
-            begin=lambda term: ProbationDuty(self._agent, self._reporter, term).step,
+            begin=self._begin_probation,
+            modules=("swarmlet.features.deployments.probation.duty",),
             has_work=lambda state: state.stacks and state.active_feature_level >= PROBATION_LEVEL,
             signals=[self._reporter.received],
             pause_s=PROBATION_PAUSE_S,
             interval_s=PROBATION_INTERVAL_S,
         )
         return [duty, probation]
+
+    def _begin_driving(self, term: Term) -> Step:
+        from swarmlet.features.deployments.driver import Driver
+
+        return Driver(self._agent, self._network, self._logs, term).step
+
+    def _begin_probation(self, term: Term) -> Step:
+        from swarmlet.features.deployments.probation.duty import ProbationDuty
+
+        return ProbationDuty(self._agent, self._reporter, term).step
 
 
 def _has_work(state: ClusterState) -> bool:

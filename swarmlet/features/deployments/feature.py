@@ -10,19 +10,25 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.deployments.component import DeploymentsComponent
-    from swarmlet.features.deployments.routes import (
-        dry_runs,
-        history,
-        promotions,
-        refreshes,
-        requests,
-        restores,
-        rollbacks,
-    )
+    from swarmlet.features.deployments.routes import dry_runs
 
-    modules = (dry_runs, history, promotions, refreshes, requests, restores, rollbacks)
-    return AgentParts(routes=[module.routes for module in modules], components=[DeploymentsComponent])
+    return AgentParts(
+        routes=[
+            dry_runs.routes,
+            RouteModule(
+                "swarmlet.features.deployments.routes.history",
+                ["deployments", "stacks/*/deployments", "stacks/*/diff", "stacks/*/source"],
+            ),
+            RouteModule("swarmlet.features.deployments.routes.promotions", ["stacks/*/promotions"]),
+            RouteModule("swarmlet.features.deployments.routes.refreshes", ["stacks/*/refresh"]),
+            RouteModule("swarmlet.features.deployments.routes.requests", ["stacks"]),
+            RouteModule("swarmlet.features.deployments.routes.restores", ["stacks/*/restore", "stacks/*/timeline"]),
+            RouteModule("swarmlet.features.deployments.routes.rollbacks", ["stacks/*/rollback"]),
+        ],
+        components=[DeploymentsComponent],
+    )
 
 
 DEPLOYMENTS = Feature(

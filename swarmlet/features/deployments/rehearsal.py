@@ -172,7 +172,7 @@ class _Rehearsal:
         self._clone = self._new_clone()
         self.changes: ReleaseChanges | None = None
         """What the release changes. None until it is deployed on the clone."""
-        self._profiler = background.agent.get(Profiler)
+        self._profiler = background.agent.get_or_create(Profiler)
         self._new_specs = planner.parsed_stack.services
         self._check = planner.inputs.request.check
         risk_kinds = {risk.kind for risk in background.deployment.risks}
@@ -283,7 +283,7 @@ class _Rehearsal:
         await self._log("comparing the requests and the data")
         failure = await self._compare_requests(baseline, responses)
         after = await self._measure(baseline.first)
-        after = await self._agent.get(ReleaseFileFinder).mark(
+        after = await self._agent.get_or_create(ReleaseFileFinder).mark(
             self._clone.record, self._clone.label_volumes(), baseline.specs, baseline.first, baseline.second, after
         )
         evidence.data = await asyncio.to_thread(comparison.compare_data, baseline.first, baseline.second, after)

@@ -207,7 +207,7 @@ class TemporaryClone:
             if earlier is not None and label in earlier.volumes:
                 earlier_profiles.append(replace(earlier.volumes[label], volume=name))
 
-        profiles = await self._agent.get(Profiler).profile(self.name, earlier_profiles)
+        profiles = await self._agent.get_or_create(Profiler).profile(self.name, earlier_profiles)
         for profile in profiles:
             if profile.errors:
                 await asyncio.sleep(REPORT_DELAY_S)  # a limit or a lost node is the better explanation

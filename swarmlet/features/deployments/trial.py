@@ -277,7 +277,7 @@ class Trial:
     async def _mark_release_files(self, first: Measurement, control: Measurement, after: Measurement) -> Measurement:
         candidate_labels = self._candidate.label_volumes()
         control_labels = self._control.label_volumes()
-        return await self._agent.get(ReleaseFileFinder).mark_beside_control(
+        return await self._agent.get_or_create(ReleaseFileFinder).mark_beside_control(
             self._candidate.record, candidate_labels, self._control.record, control_labels, first, control, after
         )
 

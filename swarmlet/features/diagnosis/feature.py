@@ -10,9 +10,14 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
-    from swarmlet.features.diagnosis.routes import crashes, diagnose
+    from swarmlet.api.route_modules import RouteModule
 
-    return AgentParts(routes=[crashes.routes, diagnose.routes])
+    return AgentParts(
+        routes=[
+            RouteModule("swarmlet.features.diagnosis.routes.crashes", ["crashes", "tasks/*/snapshot"]),
+            RouteModule("swarmlet.features.diagnosis.routes.diagnose", ["diagnose"]),
+        ]
+    )
 
 
 DIAGNOSIS = Feature(

@@ -8,10 +8,9 @@ from swarmlet._util.waiting import ChangeSignal
 from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
-from swarmlet.cluster.duty import LeaderDuty
+from swarmlet.cluster.duty import LeaderDuty, Step, Term
 from swarmlet.cluster.raft.leader_calls import NoLeader
 from swarmlet.cluster.transport import EMPTY, Rpc, TrustLevel
-from swarmlet.features.git.follower import Follower
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.git import GIT_ATTEMPTS, GIT_SOURCES
 from swarmlet.model.ids import NodeId
@@ -57,8 +56,9 @@ class GitComponent(AgentComponent):
         duty = LeaderDuty(
             name="git",
             purpose="follow Git repositories",
-            begin=lambda term: Follower(self._agent, self._requested, self._counters, term).step,
+            begin=self._begin,
             has_work=_has_work,
+            modules=("swarmlet.features.git.follower",),
             signals=[self._woken],
             pause_s=PAUSE_S,
             interval_s=INTERVAL_S,
@@ -68,6 +68,11 @@ class GitComponent(AgentComponent):
     @override
     def counters(self) -> CounterGroups:
         return {"git_follower": self._counters}
+
+    def _begin(self, term: Term) -> Step:
+        from swarmlet.features.git.follower import Follower
+
+        return Follower(self._agent, self._requested, self._counters, term).step
 
 
 def _has_work(state: ClusterState) -> bool:

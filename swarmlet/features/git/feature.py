@@ -10,10 +10,12 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.git.component import GitComponent
-    from swarmlet.features.git.routes import routes
 
-    return AgentParts(routes=[routes], components=[GitComponent])
+    return AgentParts(
+        routes=[RouteModule("swarmlet.features.git.routes", ["follows", "stacks/*/git"])], components=[GitComponent]
+    )
 
 
 GIT = Feature(

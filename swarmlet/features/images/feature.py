@@ -10,11 +10,21 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.images.component import ImagesComponent
-    from swarmlet.features.images.routes import builds, catalog, logins, registry, transfers
+    from swarmlet.features.images.routes import registry
 
     return AgentParts(
-        routes=[builds.routes, catalog.routes, logins.routes, registry.routes, transfers.routes],
+        routes=[
+            RouteModule("swarmlet.features.images.routes.builds", ["stacks/*/builds"]),
+            RouteModule("swarmlet.features.images.routes.catalog", ["images"]),
+            RouteModule("swarmlet.features.images.routes.logins", ["registry-logins"]),
+            registry.routes,
+            RouteModule(
+                "swarmlet.features.images.routes.transfers",
+                ["images/load", "images/pull", "stacks/*/image-availability"],
+            ),
+        ],
         components=[ImagesComponent],
     )
 

@@ -10,10 +10,16 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.ingress.component import CertificatesComponent
-    from swarmlet.features.ingress.routes import certificates, ingress
 
-    return AgentParts(routes=[certificates.routes, ingress.routes], components=[CertificatesComponent])
+    return AgentParts(
+        routes=[
+            RouteModule("swarmlet.features.ingress.routes.certificates", ["certificate-authority", "certificates"]),
+            RouteModule("swarmlet.features.ingress.routes.ingress", ["ingress"]),
+        ],
+        components=[CertificatesComponent],
+    )
 
 
 INGRESS = Feature(

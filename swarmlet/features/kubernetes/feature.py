@@ -10,9 +10,9 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
-    from swarmlet.features.kubernetes.routes import routes
+    from swarmlet.api.route_modules import RouteModule
 
-    return AgentParts(routes=[routes])
+    return AgentParts(routes=[RouteModule("swarmlet.features.kubernetes.routes", ["stacks/*/export"])])
 
 
 KUBERNETES = Feature(_load, commands={"kubernetes": "swarmlet.features.kubernetes.commands.stack"})

@@ -10,10 +10,12 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.logs.component import LogsComponent
-    from swarmlet.features.logs.routes import routes
 
-    return AgentParts(routes=[routes], components=[LogsComponent])
+    return AgentParts(
+        routes=[RouteModule("swarmlet.features.logs.routes", ["stacks/*/logs"])], components=[LogsComponent]
+    )
 
 
 LOGS = Feature(_load, public=("component", "endpoints"))

@@ -10,13 +10,18 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.machines.bootstrap.component import ReleasesComponent
     from swarmlet.features.machines.reboot.component import RebootsComponent
-    from swarmlet.features.machines.routes import doctor, reboots, releases, upgrades
     from swarmlet.features.machines.upgrade.component import UpgradesComponent
 
     return AgentParts(
-        routes=[doctor.routes, releases.routes, upgrades.routes, reboots.routes],
+        routes=[
+            RouteModule("swarmlet.features.machines.routes.doctor", ["doctor"]),
+            RouteModule("swarmlet.features.machines.routes.releases", ["releases"]),
+            RouteModule("swarmlet.features.machines.routes.upgrades", ["upgrade"]),
+            RouteModule("swarmlet.features.machines.routes.reboots", ["reboot"]),
+        ],
         components=[ReleasesComponent, UpgradesComponent, RebootsComponent],
     )
 

@@ -10,10 +10,12 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.metrics.component import HistoryComponent
-    from swarmlet.features.metrics.routes import routes
 
-    return AgentParts(routes=[routes], components=[HistoryComponent])
+    return AgentParts(
+        routes=[RouteModule("swarmlet.features.metrics.routes", ["metrics"])], components=[HistoryComponent]
+    )
 
 
 METRICS = Feature(_load, subcommands={"cluster": "swarmlet.features.metrics.commands"})

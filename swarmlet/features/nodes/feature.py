@@ -10,18 +10,18 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
-    from swarmlet.features.nodes.routes import events, identity, nodes, openapi, settings, status, store, voters
+    from swarmlet.api.route_modules import RouteModule
 
     return AgentParts(
         routes=[
-            events.routes,
-            identity.routes,
-            nodes.routes,
-            openapi.routes,
-            settings.routes,
-            status.routes,
-            store.routes,
-            voters.routes,
+            RouteModule("swarmlet.features.nodes.routes.events", ["events"]),
+            RouteModule("swarmlet.features.nodes.routes.identity", ["ca", "join-tokens"]),
+            RouteModule("swarmlet.features.nodes.routes.nodes", ["nodes", "rebalance", "traffic"]),
+            RouteModule("swarmlet.features.nodes.routes.openapi", ["openapi.json"]),
+            RouteModule("swarmlet.features.nodes.routes.settings", ["settings"]),
+            RouteModule("swarmlet.features.nodes.routes.status", ["healthz", "status"]),
+            RouteModule("swarmlet.features.nodes.routes.store", ["backup", "objects"]),
+            RouteModule("swarmlet.features.nodes.routes.voters", ["voters"]),
         ]
     )
 

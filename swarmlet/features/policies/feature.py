@@ -10,9 +10,9 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
-    from swarmlet.features.policies.routes import routes
+    from swarmlet.api.route_modules import RouteModule
 
-    return AgentParts(routes=[routes])
+    return AgentParts(routes=[RouteModule("swarmlet.features.policies.routes", ["policies", "policy-findings"])])
 
 
 POLICIES = Feature(_load, commands={"policy": "swarmlet.features.policies.commands"})

@@ -10,10 +10,12 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.pools.component import PoolsComponent
-    from swarmlet.features.pools.routes import routes
 
-    return AgentParts(routes=[routes], components=[PoolsComponent])
+    return AgentParts(
+        routes=[RouteModule("swarmlet.features.pools.routes", ["node-pools"])], components=[PoolsComponent]
+    )
 
 
 POOLS = Feature(_load, subcommands={"machine": "swarmlet.features.pools.commands"})

@@ -14,12 +14,12 @@ from msgspec import DecodeError, json
 from swarmlet._util.channel import run_all
 from swarmlet._util.task_scope import TaskScope
 from swarmlet._util.waiting import ChangeSignal, wait_until
-from swarmlet.cluster.pki.vault import Vault
-from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
-from swarmlet.features.images.bundles import BundleReader
 from swarmlet.features.images.catalog.health import is_bundle_lost
+from swarmlet.features.images.services import ImageServices
 from swarmlet.features.rehearsals import calls
 from swarmlet.features.rehearsals.calls import LockReport, MeasurementFailed, WatchRequest, describe_failure
 from swarmlet.features.rehearsals.core.parts import join_parts
@@ -55,11 +55,11 @@ class LockWatch:
 class Profiler:
     """Profiles the data of clones, and watches their locks."""
 
-    def __init__(self, consensus: Consensus, network: PeerNetwork, vault: Vault, bundles: BundleReader) -> None:
-        self._consensus = consensus
-        self._network = network
-        self._vault = vault
-        self._bundles = bundles
+    def __init__(self, agent: AgentContext) -> None:
+        self._consensus = agent.consensus
+        self._network = agent.get(ClusterComponent).network
+        self._vault = agent.vault
+        self._bundles = agent.get(ImageServices).bundles
 
     async def profile(self, stack: StackName, earlier: Sequence[VolumeProfile] = ()) -> list[VolumeProfile]:
         """Profile a clone's provisioned volumes, sorted by name, in the same way as the `earlier` profiles."""

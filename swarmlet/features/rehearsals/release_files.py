@@ -17,8 +17,10 @@ from typing import NamedTuple
 from msgspec import DecodeError
 
 from swarmlet._util.limited_process import LimitedProcess, ProcessLimits
-from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.errors import SwarmletError
+from swarmlet.features.images.inspection import fetch_layers
+from swarmlet.features.images.services import ImageServices
 from swarmlet.features.rehearsals.calls import PROFILE_TIMEOUT_S, MeasurementFailed, describe_cause
 from swarmlet.features.rehearsals.core.comparison import Measurement, list_suspect_files
 from swarmlet.features.rehearsals.core.files import FileId, ReleaseFiles, count_unlisted_losses
@@ -26,6 +28,7 @@ from swarmlet.features.rehearsals.core.profiles import FileProfile
 from swarmlet.features.rehearsals.disk.files import WHOLE_FILE_BYTES_MAX
 from swarmlet.features.rehearsals.disk.layers import hash_layers
 from swarmlet.features.rehearsals.disk.messages import FindCopies
+from swarmlet.features.rehearsals.profiler import Profiler
 from swarmlet.model.clones import Clone
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
@@ -60,10 +63,10 @@ class VolumeOrigins(NamedTuple):
 class ReleaseFileFinder:
     """Tells the files that images have copied to a clone's volumes from its data."""
 
-    def __init__(self, consensus: Consensus, fetch_layers: FetchLayers, search_volume: SearchVolume) -> None:
-        self._consensus = consensus
-        self._fetch_layers = fetch_layers
-        self._search_volume = search_volume
+    def __init__(self, agent: AgentContext) -> None:
+        self._consensus = agent.consensus
+        self._fetch_layers = partial(fetch_layers, agent.get(ImageServices))
+        self._search_volume = agent.get_or_create(Profiler).find_copies
 
     async def mark(
         self,

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from swarmlet._util.interpreter import import_in_thread
+from swarmlet._util.loading import load_module
 from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import wait_until
 from swarmlet.agent.component import AgentComponent, CounterGroups
@@ -61,7 +61,7 @@ class ScanningComponent(AgentComponent):
             lambda: cluster.state.image_manifests and cluster.state.role_of(cluster.node_id) is NodeRole.VOTER,
             cluster.consensus.replica.changed,
         )
-        await import_in_thread("swarmlet.features.scanning.scanner")
+        await load_module("swarmlet.features.scanning.scanner")
         self._scanner = self._build_scanner()
         await self._scanner.run()
 

@@ -12,10 +12,13 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.scanning.component import ScanningComponent
-    from swarmlet.features.scanning.routes import routes
 
-    return AgentParts(routes=[routes], components=[ScanningComponent])
+    return AgentParts(
+        routes=[RouteModule("swarmlet.features.scanning.routes", ["image-scans", "vulnerability-database"])],
+        components=[ScanningComponent],
+    )
 
 
 def _scan(client: "ApiClient", stack: str, refused: Sequence[str]) -> None:

@@ -10,10 +10,15 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.secrets.component import SecretsComponent
-    from swarmlet.features.secrets.routes import routes
 
-    return AgentParts(routes=[routes], components=[SecretsComponent])
+    return AgentParts(
+        routes=[
+            RouteModule("swarmlet.features.secrets.routes", ["configs", "encryption-keys", "recipients", "secrets"])
+        ],
+        components=[SecretsComponent],
+    )
 
 
 SECRETS = Feature(

@@ -10,9 +10,9 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
-    from swarmlet.features.server_loss.routes import routes
+    from swarmlet.api.route_modules import RouteModule
 
-    return AgentParts(routes=[routes])
+    return AgentParts(routes=[RouteModule("swarmlet.features.server_loss.routes", ["server-losses"])])
 
 
 SERVER_LOSS = Feature(_load, public=("client", "impact", "schema", "views"))

@@ -10,9 +10,13 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
-    from swarmlet.features.sessions.routes import routes
+    from swarmlet.api.route_modules import RouteModule
 
-    return AgentParts(routes=[routes])
+    return AgentParts(
+        routes=[
+            RouteModule("swarmlet.features.sessions.routes", ["services/*/forward", "services/*/saved-files", "tasks"])
+        ]
+    )
 
 
 SESSIONS = Feature(

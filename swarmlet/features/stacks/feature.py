@@ -10,17 +10,17 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
-    from swarmlet.features.stacks.routes import explain, jobs, networks, one_off, services, stacks, tasks
+    from swarmlet.api.route_modules import RouteModule
 
     return AgentParts(
         routes=[
-            explain.routes,
-            jobs.routes,
-            networks.routes,
-            one_off.routes,
-            services.routes,
-            stacks.routes,
-            tasks.routes,
+            RouteModule("swarmlet.features.stacks.routes.explain", ["explain", "services/*/scaling"]),
+            RouteModule("swarmlet.features.stacks.routes.jobs", ["jobs", "runs"]),
+            RouteModule("swarmlet.features.stacks.routes.networks", ["networks"]),
+            RouteModule("swarmlet.features.stacks.routes.one_off", ["services/*/one-offs"]),
+            RouteModule("swarmlet.features.stacks.routes.services", ["services"]),
+            RouteModule("swarmlet.features.stacks.routes.stacks", ["stacks"]),
+            RouteModule("swarmlet.features.stacks.routes.tasks", ["tasks"]),
         ]
     )
 

@@ -10,10 +10,11 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
-    from swarmlet.features.templates.component import TemplatesComponent
-    from swarmlet.features.templates.routes import routes
+    from swarmlet.api.route_modules import RouteModule
 
-    return AgentParts(routes=[routes], components=[TemplatesComponent])
+    return AgentParts(
+        routes=[RouteModule("swarmlet.features.templates.routes", ["stacks/*/template", "templates"])],
+    )
 
 
 TEMPLATES = Feature(_load, commands={"template": "swarmlet.features.templates.commands"})

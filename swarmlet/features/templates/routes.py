@@ -5,7 +5,7 @@ from aiohttp import web
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.features.templates import endpoints
-from swarmlet.features.templates.component import TemplatesComponent
+from swarmlet.features.templates.catalogue_cache import CatalogueCache
 from swarmlet.features.templates.core.catalogue import DEFAULT_SOURCES, TemplateRefused, find_template, search_templates
 from swarmlet.features.templates.endpoints import InstallReply, InstallRequest, SearchReply, SearchRequest, TemplateView
 from swarmlet.features.templates.installer import Installer
@@ -18,7 +18,7 @@ routes = Routes()
 async def search(call: Call[SearchRequest]) -> SearchReply:
     """Fetch catalogues, and list their templates. Those with one of the words in their name come first."""
     _check_source(call.principal, call.body.source)
-    templates, warnings = await call.agent.get(TemplatesComponent).list_templates(call.body.source)
+    templates, warnings = await call.agent.get_or_create(CatalogueCache).list_templates(call.body.source)
     views = [TemplateView.from_sources(template) for template in search_templates(templates, call.body.words)]
     return SearchReply(templates=views, warnings=warnings)
 
@@ -30,7 +30,7 @@ async def install(call: Call[InstallRequest]) -> InstallReply:
     template = request.template
     if isinstance(template, str):
         _check_source(call.principal, request.source)
-        templates, _ = await call.agent.get(TemplatesComponent).list_templates(request.source)
+        templates, _ = await call.agent.get_or_create(CatalogueCache).list_templates(request.source)
         template = find_template(templates, template)
     if request.commit not in ("", template.commit):
         raise TemplateRefused(f"the catalogue of {template.id} has changed: review the template again")

@@ -10,10 +10,13 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.updates.component import UpdatesComponent
-    from swarmlet.features.updates.routes import routes
 
-    return AgentParts(routes=[routes], components=[UpdatesComponent])
+    return AgentParts(
+        routes=[RouteModule("swarmlet.features.updates.routes", ["stacks/*/updates", "updates"])],
+        components=[UpdatesComponent],
+    )
 
 
 UPDATES = Feature(_load, commands={"update": "swarmlet.features.updates.commands"})

@@ -10,10 +10,21 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
     from swarmlet.features.volumes.component import VolumesComponent
-    from swarmlet.features.volumes.routes import transfers, volumes
 
-    return AgentParts(routes=[transfers.routes, volumes.routes], components=[VolumesComponent])
+    return AgentParts(
+        routes=[
+            RouteModule(
+                "swarmlet.features.volumes.routes.transfers",
+                ["volume-imports", "volume-operations/*/upload", "volumes/*/export", "volumes/*/snapshots/*/download"],
+            ),
+            RouteModule(
+                "swarmlet.features.volumes.routes.volumes", ["stacks/*/volume-lock", "volume-operations", "volumes"]
+            ),
+        ],
+        components=[VolumesComponent],
+    )
 
 
 VOLUMES = Feature(

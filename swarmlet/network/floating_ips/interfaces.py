@@ -4,6 +4,7 @@ A floating address is a /32 or /128 and deprecated, so the kernel does not choos
 skips duplicate address detection, which takes a second and can disable it for good (kube-vip/kube-vip#523).
 
 All functions block for a moment and raise `OSError`. Call them in a thread, because pyroute2 runs its own event loop.
+They import it themselves, since most agents never need its 8 MiB.
 Sources: rtnetlink(7), RFC 5227 §2.3 (gratuitous ARP), RFC 4861 §7.2.6 (unsolicited neighbor advertisement).
 """
 
@@ -13,11 +14,12 @@ import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
-from pyroute2 import IPRoute, NetlinkError
-from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD, IFA_F_NOPREFIXROUTE
-from pyroute2.netlink.rtnl.ifinfmsg import IFF_NOARP, IFF_RUNNING
+
+if TYPE_CHECKING:
+    from pyroute2 import IPRoute
 
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 ETH_P_IP = 0x800
@@ -63,6 +65,8 @@ def list_addresses(version: int) -> Iterator[InterfaceAddress]:
 
 def add_address(interface: int, address: Ip) -> None:
     """Add a floating IP to an interface, or renew its lifetime."""
+    from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD, IFA_F_NOPREFIXROUTE
+
     with _netlink() as kernel:
         kernel.addr(
             "replace",
@@ -83,6 +87,8 @@ def delete_address(interface: int, address: Ip) -> None:
 
 def has_layer2_link(interface: int) -> bool:
     """Return whether the interface is up, has a carrier and uses ARP."""
+    from pyroute2.netlink.rtnl.ifinfmsg import IFF_NOARP, IFF_RUNNING
+
     with _netlink() as kernel:
         (link,) = kernel.link("get", index=interface)
     is_running = bool(link["flags"] & IFF_RUNNING)
@@ -116,7 +122,9 @@ def announce_address(interface: int, address: Ip) -> None:
 
 
 @contextmanager
-def _netlink() -> Iterator[IPRoute]:
+def _netlink() -> Iterator["IPRoute"]:
+    from pyroute2 import IPRoute, NetlinkError
+
     try:
         with IPRoute(groups=0) as kernel:  # by default it subscribes to every change on the host
             yield kernel

@@ -12,8 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from pyroute2 import DiagSocket, NetlinkError
-
 from swarmlet.node.runtime.podman.docker_dns import enter_network_namespace
 
 TCP_ESTABLISHED = 1
@@ -27,6 +25,7 @@ def list_unused_connections(pid: int, unused_s: float) -> set[int]:
 
     The set is empty if the namespace cannot be entered, as without root, or if the kernel lacks sock_diag.
     """
+    from pyroute2 import NetlinkError  # most agents never need its 8 MiB
 
     def query_in_namespace() -> set[int]:
         with Path(f"/proc/{pid}/ns/net").open() as task_namespace:
@@ -41,6 +40,8 @@ def list_unused_connections(pid: int, unused_s: float) -> set[int]:
 
 def query_unused_connections(unused_s: float) -> set[int]:
     """Return the inodes of the connections that await no reply and have carried no data for `unused_s`. Blocks."""
+    from pyroute2 import DiagSocket
+
     ping_pong_inodes = _read_ping_pong_inodes(Path("/proc/thread-self/net", table) for table in ("tcp", "tcp6"))
     messages = []
     for family in (socket.AF_INET, socket.AF_INET6):

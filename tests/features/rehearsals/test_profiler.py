@@ -20,7 +20,7 @@ async def test_production_and_unreachable_volumes_yield_errors(agent: Agent, is_
     volume = Volume(name="shop_data", id=VolumeId("v1"), stack=SHOP, node=node, created_at=0, is_provisioned=True)
     state = agent.cluster.state
     state.put(VOLUMES + volume.name, encode(volume), state.revision)
-    profiler = agent.context.get(Profiler)
+    profiler = agent.context.get_or_create(Profiler)
 
     (profile,) = await profiler.profile(SHOP)
     async with profiler.watch_locks(SHOP, [VolumeProfile(volume.name, servers=("shop.db",))]) as watch:

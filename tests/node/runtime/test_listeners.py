@@ -5,22 +5,14 @@ import socket
 from contextlib import ExitStack
 from ipaddress import ip_address
 
-import pytest
-
-from swarmlet.node.runtime import listeners
 from swarmlet.node.runtime.listeners import listening_sockets
 
 LOOPBACK = ip_address("127.0.0.1")
 
 
-@pytest.mark.parametrize("has_sock_diag", [True, False])
-def test_all_listeners_are_found_and_no_connection(has_sock_diag: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if has_sock_diag:
-        monkeypatch.setattr(listeners, "TABLES", ())
-    else:
-        monkeypatch.setattr("pyroute2.netlink.diag.SOCK_DIAG_BY_FAMILY", 99)  # the kernel responds with an error
+def test_all_listeners_are_found_and_no_connection() -> None:
     with ExitStack() as opened:
-        # enough to span several netlink messages
+        # enough to span several reads
         servers = [opened.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(400)]
         client = opened.enter_context(socket.create_connection(servers[0].getsockname()))
 

@@ -10,10 +10,11 @@ if TYPE_CHECKING:
 
 def _load() -> "AgentParts":
     from swarmlet.features.notes.component import NotesComponent
-    from swarmlet.features.notes.routes import routes
 
     from swarmlet.agent.component import AgentParts
+    from swarmlet.api.route_modules import RouteModule
 
+    routes = RouteModule("swarmlet.features.notes.routes", ["notes", "stacks/*/note"])
     return AgentParts(routes=[routes], components=[NotesComponent])
 
 

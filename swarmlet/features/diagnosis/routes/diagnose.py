@@ -4,11 +4,9 @@ import asyncio
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from aiohttp import web
-
 import swarmlet
 from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
-from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.problems import NotFound
@@ -25,15 +23,13 @@ from swarmlet.model.objects import Task
 if TYPE_CHECKING:
     from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, DiagnosisScope
 
-DIAGNOSES = web.AppKey("diagnoses at a time", asyncio.Semaphore)
 DIAGNOSES_MAX = 4
 """The limit on concurrent diagnoses. Each diagnosis makes nodes read logs, and holds the logs in memory."""
 routes = Routes()
 
 
-@routes.setup
-def _limit_diagnoses(app: web.Application) -> None:
-    app[DIAGNOSES] = asyncio.Semaphore(DIAGNOSES_MAX)
+def _create_limit(_agent: AgentContext) -> asyncio.Semaphore:
+    return asyncio.Semaphore(DIAGNOSES_MAX)
 
 
 @routes.handle(endpoints.DIAGNOSE, by_voter=True)
@@ -57,7 +53,7 @@ async def _run_diagnosis(call: Call[None, TargetQuery]) -> "tuple[DiagnosisFacts
     from swarmlet.features.diagnosis.gathering.archived_lines import add_archived_lines
     from swarmlet.features.diagnosis.gathering.node_evidence import gather_diagnosis_facts
 
-    concurrency_limit = call.request.app[DIAGNOSES]
+    concurrency_limit = call.agent.get_or_create(_create_limit)
     async with concurrency_limit:
         snapshot = await call.read_snapshot()
         principal = call.principal

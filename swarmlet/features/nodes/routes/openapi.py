@@ -6,7 +6,8 @@ from itertools import chain
 from aiohttp import web
 
 from swarmlet.api.call import Call
-from swarmlet.api.routes import ROUTES, Routes
+from swarmlet.api.route_modules import ROUTE_LOADER
+from swarmlet.api.routes import Routes
 from swarmlet.api.schema import JSON
 from swarmlet.features.nodes import endpoints
 
@@ -16,7 +17,8 @@ routes = Routes()
 @routes.handle(endpoints.GET_OPENAPI_DOCUMENT)
 async def describe_api(call: Call) -> web.Response:
     """Return this API's OpenAPI document."""
-    _, document = await call.compute_in_thread(lambda _: _build_document(call.request.app[ROUTES]))
+    served = await call.request.app[ROUTE_LOADER].load_all()
+    _, document = await call.compute_in_thread(lambda _: _build_document(served))
     return web.Response(body=document, content_type=JSON)
 
 

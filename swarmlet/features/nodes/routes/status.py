@@ -3,7 +3,7 @@
 from aiohttp import web
 
 import swarmlet
-from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.call import DESCRIBES_THIS_NODE, Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import RaftRole
@@ -25,13 +25,11 @@ from swarmlet.workloads.admission.policies.notices import expiring_exception_war
 from swarmlet.workloads.admission.volume_warnings import single_voter_warnings
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 
-HOST_LOOKUPS = web.AppKey("lookups of the routes' hosts", HostLookups)
 routes = Routes()
 
 
-@routes.setup
-def _add_host_lookups(app: web.Application) -> None:
-    app[HOST_LOOKUPS] = HostLookups(resolve_hosts)
+def _create_host_lookups(_agent: AgentContext) -> HostLookups:
+    return HostLookups(resolve_hosts)
 
 
 @routes.handle(endpoints.CHECK_HEALTH)
@@ -110,7 +108,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         reboot_activity=_describe_reboot(snapshot) if may_read_nodes else "",
         problems=problems,
         outage=report.outage,
-        notes=await list_notes(snapshot, is_counted, services, call.request.app[HOST_LOOKUPS]),
+        notes=await list_notes(snapshot, is_counted, services, call.agent.get_or_create(_create_host_lookups)),
     )
 
 

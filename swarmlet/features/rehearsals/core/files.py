@@ -55,9 +55,11 @@ def compare_files(
         live_files: The files that the current release writes to, so that another content is no finding.
         release_files: The files that are no data, so that their loss is only noted.
     """
-    old_files = index_files(before)
-    new_files = index_files(after)
-    old_digests = {file.digest for file in old_files.values()}
+    old_files = _index_differing_files(before, after)
+    new_files = _index_differing_files(after, before)
+    old_digests = set[bytes]()
+    for volume in before.values():
+        old_digests.update(file.digest for file in volume.files)
     # Content has moved only if it is at a path that did not have it. An older duplicate does not replace a file.
     arrivals = [new_files[id_] for id_ in new_files if not _has_same_content(old_files.get(id_), new_files[id_])]
     arrived_digests = Counter(file.digest for file in arrivals)
@@ -100,9 +102,9 @@ def list_changed_files(
     before: Mapping[str, VolumeProfile], after: Mapping[str, VolumeProfile]
 ) -> dict[FileId, FileProfile]:
     """Return the earlier profiles of the files whose content is no longer at their path. An empty file has none."""
-    new_files = index_files(after)
+    new_files = _index_differing_files(after, before)
     changed_files = {}
-    for id_, old in index_files(before).items():
+    for id_, old in _index_differing_files(before, after).items():
         # A volume's sample is chosen by content, so an edited file may leave it. It also thins as the volume grows.
         is_sampled = int.from_bytes(old.digest) % _get_divisor(after, id_.volume) == 0
         if old.size_bytes and is_sampled and not _has_same_content(old, new_files.get(id_)):
@@ -131,8 +133,20 @@ def index_files(volumes: Mapping[str, VolumeProfile]) -> dict[FileId, FileProfil
 
 def list_written_files(before: Mapping[str, VolumeProfile], after: Mapping[str, VolumeProfile]) -> set[FileId]:
     """Return the files that are new or were written to, even if with the same content."""
-    old_files = index_files(before)
-    return {id_ for id_, file in index_files(after).items() if old_files.get(id_) != file}
+    return set(_index_differing_files(after, before))
+
+
+def _index_differing_files(
+    volumes: Mapping[str, VolumeProfile], others: Mapping[str, VolumeProfile]
+) -> dict[FileId, FileProfile]:
+    """Return the files that `others` lacks or lists differently. Most are equal, and an index of all is slow."""
+    files = {}
+    for label, volume in volumes.items():
+        other_files = set(others[label].files) if label in others else set()
+        for file in volume.files:
+            if file not in other_files:
+                files[FileId(label, file.path)] = file
+    return files
 
 
 def _get_divisor(volumes: Mapping[str, VolumeProfile], label: str) -> int:

@@ -4,6 +4,7 @@ A file's size alone decides which parts are hashed, so its digest is the same in
 """
 
 import codecs
+import errno
 import hashlib
 import io
 import os
@@ -11,7 +12,7 @@ import stat
 from typing import IO, NamedTuple
 
 from swarmlet.features.rehearsals.core.profiles import FILE_HEAD_BYTES, FileProfile
-from swarmlet.features.rehearsals.disk.tree import open_file
+from swarmlet.features.rehearsals.disk.tree import open_file, open_regular_file
 from swarmlet.features.volumes.storage.helper.merge import FILE, LINK, SENT_FILE_BYTES_MAX
 
 FILES_MAX = 200_000
@@ -53,16 +54,19 @@ class FileSample:
             self.files = list(filter(self._is_sampled, self.files))
 
     def _is_sampled(self, file: FileProfile) -> bool:
-        return int.from_bytes(file.digest) % self.divisor == 0
+        return self.divisor == 1 or int.from_bytes(file.digest) % self.divisor == 0
 
 
 def read_content(path: str) -> Content:
     """Read a link, a small file, or evenly spaced pieces from the start to the end of a large file."""
-    status = os.lstat(path)
-    if stat.S_ISLNK(status.st_mode):
-        return Content(status, os.readlink(os.fsencode(path)))  # noqa: PTH115 - Path would normalize the target
-    with open_file(path) as descriptor:
-        status = os.fstat(descriptor)
+    # A volume may have millions of files, so this avoids a context manager and any call that it can do without.
+    try:
+        descriptor, status = open_regular_file(path)
+    except OSError as error:
+        if error.errno != errno.ELOOP:
+            raise
+        return Content(os.lstat(path), os.readlink(os.fsencode(path)))  # noqa: PTH115 - Path would normalize it
+    try:
         if status.st_size <= WHOLE_FILE_BYTES_MAX:
             return Content(status, os.read(descriptor, status.st_size))
         pieces = b""
@@ -70,6 +74,8 @@ def read_content(path: str) -> Content:
             offset = (status.st_size - PIECE_BYTES) * index // (PIECE_COUNT - 1)
             pieces += os.pread(descriptor, PIECE_BYTES, offset)
         return Content(status, pieces)
+    finally:
+        os.close(descriptor)
 
 
 def has_signature(path: str, content: Content, signature: str) -> bool:
@@ -109,7 +115,7 @@ def _hash(content: bytes) -> bytes:
 
 def _is_text(start: bytes) -> bool:
     try:
-        codecs.getincrementaldecoder("utf-8")().decode(start)  # accepts a character that is cut off at the end
+        codecs.utf_8_decode(start, "strict", False)  # not final, so it accepts a character that is cut off at the end
     except UnicodeDecodeError:
         return False
     return b"\0" not in start

@@ -49,13 +49,21 @@ def walk(root: Path) -> Iterator[Directory]:
         pending += [directory.path / name for name in sorted(directory.subdirectories, reverse=True)]
 
 
+def open_regular_file(path: Path | str) -> tuple[int, os.stat_result]:
+    """Return a regular file's descriptor and status. Raises `OSError` for anything else, and never waits for a FIFO."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    status = os.fstat(descriptor)
+    if not stat.S_ISREG(status.st_mode):
+        os.close(descriptor)
+        raise OSError(errno.EINVAL, "Is not a regular file")
+    return descriptor, status
+
+
 @contextmanager
 def open_file(path: Path | str) -> Iterator[int]:
-    """Yield a descriptor of a regular file. Raises `OSError` for anything else, and never waits for a FIFO."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    """Yield the descriptor of `open_regular_file`, and close it afterwards."""
+    descriptor, _ = open_regular_file(path)
     try:
-        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-            raise OSError(errno.EINVAL, "Is not a regular file")
         yield descriptor
     finally:
         os.close(descriptor)

@@ -22,18 +22,21 @@ def profile_directory(root: Path, request: ReadVolume) -> VolumeProfile:
     plan = request.plan
     sample = FileSample(plan.file_divisor)
     database_paths = set[str]()
+    prefix = f"{root}/"
     for relative_path in _list_files(root, request):
         stem, _, suffix = relative_path.rpartition("-")
         if suffix in SQLITE_SUFFIXES and stem in database_paths:
             continue
-        path = f"{root}/{relative_path}"
+        path = prefix + relative_path
         signature = plan.delivered.get(relative_path)
-        with suppress(*VANISHED):
+        try:
             content = read_content(path)
             if content.pieces.startswith(SQLITE_HEADER):
                 database_paths.add(relative_path)
             elif signature is None or not has_signature(path, content, signature):
                 sample.add(escape_path(relative_path), content)
+        except VANISHED:
+            continue
 
     databases, failures = profile_databases(root, sorted(database_paths), plan)
     for name in failures.unreadable_databases:
@@ -88,6 +91,7 @@ def _list_files(root: Path, request: ReadVolume) -> Iterator[str]:
         if is_server_directory(directory, engines):
             directory.subdirectories.clear()
             continue
+        prefix = f"{relative_path}/".removeprefix("./")
         for name in sorted(directory.files):
             if not is_server_file(directory, name, engines):
-                yield f"{relative_path}/{name}".removeprefix("./")
+                yield prefix + name

@@ -13,12 +13,8 @@ from msgspec import json
 from msgspec.structs import replace
 
 from swarmlet._util.task_scope import TaskScope
-from swarmlet.cluster.raft.consensus import Consensus
-from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.features.rehearsals.calls import (
-    FIND_COPIES,
-    PROFILE,
-    WATCH_LOCKS,
     CopiesRequest,
     LockReport,
     MeasurementFailed,
@@ -29,8 +25,10 @@ from swarmlet.features.rehearsals.core.profiles import VolumeProfile
 from swarmlet.features.rehearsals.node.access import VolumeAccess
 from swarmlet.features.rehearsals.node.profiling import ProfileRun
 from swarmlet.features.rehearsals.node.watching import VolumeWatch
-from swarmlet.model.ids import NodeId
+from swarmlet.features.sessions.node_sessions import NodeSessions
+from swarmlet.features.volumes.interfaces import VolumeFiles
 from swarmlet.model.volumes import Volume
+from swarmlet.node.local_tasks import LocalTaskTable
 
 CATCH_UP_TIMEOUT_S = 10.0
 REPORT_INTERVAL_S = 0.25
@@ -43,14 +41,12 @@ _Send = Callable[[VolumeProfile], Awaitable[None]]
 class MeasurementServer:
     """Serves the measurements of this node's volumes. Each ends when its caller leaves."""
 
-    def __init__(self, consensus: Consensus, network: PeerNetwork, access: VolumeAccess) -> None:
-        self._consensus = consensus
-        self._access = access
-        network.serve(PROFILE, self._profile)
-        network.serve(FIND_COPIES, self._find_copies)
-        network.serve(WATCH_LOCKS, self._watch_locks)
+    def __init__(self, agent: AgentContext) -> None:
+        self._consensus = agent.consensus
+        self._access = VolumeAccess(agent.get(VolumeFiles), agent.get(LocalTaskTable), agent.get(NodeSessions))
 
-    async def _profile(self, _voter: NodeId, request: ProfileRequest) -> AsyncGenerator[bytes, None]:
+    async def profile(self, request: ProfileRequest) -> AsyncGenerator[bytes, None]:
+        """Serve `PROFILE`."""
         await self._catch_up(request.revision)
         volumes = [self._require_volume(plan.volume) for plan in request.plans]
 
@@ -61,7 +57,8 @@ class MeasurementServer:
             async for chunk in chunks:
                 yield chunk
 
-    async def _find_copies(self, _voter: NodeId, request: CopiesRequest) -> AsyncGenerator[bytes, None]:
+    async def find_copies(self, request: CopiesRequest) -> AsyncGenerator[bytes, None]:
+        """Serve `FIND_COPIES`."""
         await self._catch_up(request.revision)
         volume = self._require_local_volume(request.volume)
 
@@ -74,7 +71,8 @@ class MeasurementServer:
             async for chunk in chunks:
                 yield chunk
 
-    async def _watch_locks(self, _voter: NodeId, request: WatchRequest) -> AsyncGenerator[LockReport, None]:
+    async def watch_locks(self, request: WatchRequest) -> AsyncGenerator[LockReport, None]:
+        """Serve `WATCH_LOCKS`."""
         await self._catch_up(request.revision)
         volume = self._require_volume(request.volume)
         watch = VolumeWatch(self._access, volume, request)

@@ -5,7 +5,6 @@ import time
 
 from pydantic import ValidationError
 
-from swarmlet.agent.component import AgentComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.features.git.core.remotes import GitFailed, Remote
 from swarmlet.features.git.repository import run_with_git
@@ -26,7 +25,7 @@ RETRY_S = 10.0
 SANDBOX_TIMEOUT_S = fetching.FETCH_TIMEOUT_S + 30
 
 
-class TemplatesComponent(AgentComponent):
+class CatalogueCache:
     """Fetches catalogues in the sandbox for Git, one at a time, and keeps the latest few in memory."""
 
     def __init__(self, agent: AgentContext) -> None:
