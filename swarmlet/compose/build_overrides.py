@@ -5,8 +5,7 @@ Variables are compared as they are written, so the result needs none of their va
 
 from collections.abc import Iterable, Mapping
 
-from swarmlet.compose.parse_context import ParseDiagnostics
-from swarmlet.compose.tree.yaml_parser import YamlAliasExpander, parse_yaml_tree
+from swarmlet.compose.tree.yaml_parser import parse_expanded_tree
 from swarmlet.compose.yaml_nodes import Node, Scalar, get_mapping_value, trees_equal
 
 BUILD_KEYS = ("build", "extends")
@@ -15,8 +14,8 @@ BUILD_KEYS = ("build", "extends")
 
 def list_differing_builds(left: Mapping[str, str], right: Mapping[str, str], services: Iterable[str]) -> list[str]:
     """Return the services whose builds two sets of files set differently. Each set is by path, in merge order."""
-    left_trees = [_parse(path, text) for path, text in left.items()]
-    right_trees = [_parse(path, text) for path, text in right.items()]
+    left_trees = [parse_expanded_tree(text, path) for path, text in left.items()]
+    right_trees = [parse_expanded_tree(text, path) for path, text in right.items()]
     differing_names = []
     for service in services:
         left_settings = _list_settings(left_trees, service)
@@ -24,10 +23,6 @@ def list_differing_builds(left: Mapping[str, str], right: Mapping[str, str], ser
         if len(left_settings) != len(right_settings) or not all(map(_is_same, left_settings, right_settings)):
             differing_names.append(service)
     return differing_names
-
-
-def _parse(path: str, text: str) -> Node:
-    return YamlAliasExpander(ParseDiagnostics(path)).expand(parse_yaml_tree(text, path))
 
 
 def _is_same(left: Node, right: Node) -> bool:

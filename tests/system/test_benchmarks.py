@@ -13,8 +13,10 @@ pytestmark = [pytest.mark.full, pytest.mark.root, pytest.mark.alone, pytest.mark
 
 TINY_OPTIONS = {
     "adopt": "--upload-megabytes 5 --database-megabytes 5",
+    "boot": "--rounds 1 --stacks 2",
     "confirm": "--rounds 1 --seconds 1 --failovers 1",
     "deploy": "--rounds 1 --tasks-at-rest 1 --no-peer",
+    "deploys": "--deploys 40",
     "diagnose": "three-replicas",
     "edit": "--rounds 1",
     "logs": "--lines 1000 --rounds 1",
@@ -26,7 +28,9 @@ TINY_OPTIONS = {
     "ingress": "--rounds 1 --seconds 1",
     "machines": "--rounds 1 --hosts 1",
     "proxy": "--rounds 1 --seconds 1",
+    "safety": "--rounds 1 --files 100",
     "start": "--rounds 1",
+    "sweep": "--rounds 1 --stacks 1 --files 10 --log-lines 100 --deployments 2 --backups 1",
     "syncs": "--rounds 1 --megabytes 5",
     "rehearsal": "--rounds 1 --database-megabytes 10",
     "undo": "--rounds 1 --upload-megabytes 20 --database-megabytes 10",

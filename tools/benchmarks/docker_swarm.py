@@ -32,7 +32,7 @@ class Daemon:
         self.socket = self.directory / "docker.sock"
         self.process: subprocess.Popen[bytes] | None = None
 
-    def start(self) -> None:
+    def start(self, timeout_s: float = DAEMON_DEADLINE_S) -> None:
         where = self.directory
         (where / "docker.pid").unlink(missing_ok=True)
         script = (
@@ -41,7 +41,7 @@ class Daemon:
             f"-H unix://{self.socket} {' '.join(ULIMITS)}"
         )
         self.process = self.host.start(["unshare", "-m", "sh", "-c", script], "docker.log", env=dict(os.environ))
-        eventually(f"the daemon on {self.host.name} answers", lambda: self.get("/info"), DAEMON_DEADLINE_S)
+        eventually(f"the daemon on {self.host.name} answers", lambda: self.get("/info"), timeout_s)
 
     def stop(self) -> None:
         """Simulate a power failure: kill the daemon, its containerd and its containers at once."""

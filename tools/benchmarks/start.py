@@ -98,7 +98,7 @@ def _sum_pss_mib(*roots: int) -> float:
     pids: set[int] = set()
     for root in roots:
         pids.update(_list_process_tree(root))
-    return sum(map(_read_pss_mib, pids))
+    return sum(map(read_pss_mib, pids))
 
 
 def _list_process_tree(pid: int) -> list[int]:
@@ -106,7 +106,7 @@ def _list_process_tree(pid: int) -> list[int]:
     return [pid, *(descendant for child in children.split() for descendant in _list_process_tree(int(child)))]
 
 
-def _read_pss_mib(pid: int) -> float:
+def read_pss_mib(pid: int) -> float:
     return int(re.findall(r"Pss: +(\d+)", Path(f"/proc/{pid}/smaps_rollup").read_text())[0]) / 1024
 
 

@@ -67,6 +67,11 @@ def check_file_size(text: str, filename: str) -> None:
         )
 
 
+def parse_expanded_tree(text: str, filename: str) -> Node:
+    """Return the result of `parse_yaml_tree` with its aliases and merge keys expanded. Raises `ComposeError`."""
+    return YamlAliasExpander(ParseDiagnostics(filename)).expand(parse_yaml_tree(text, filename))
+
+
 def parse_yaml_tree(text: str, filename: str) -> Node:
     """Parse a single YAML document into a tree. Raises `ComposeError` if it is invalid, too large or too deep."""
     check_file_size(text, filename)

@@ -5,8 +5,7 @@ from typing import Annotated, TypeVar
 import yaml
 from pydantic import BaseModel, BeforeValidator, Field, IPvAnyNetwork, ValidationError
 
-from swarmlet.compose.parse_context import ParseDiagnostics
-from swarmlet.compose.tree.yaml_parser import YamlAliasExpander, parse_yaml_tree
+from swarmlet.compose.tree.yaml_parser import parse_expanded_tree
 from swarmlet.errors import ActionFailed
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.identity import NodeRole
@@ -53,7 +52,7 @@ class Declaration(FrozenModel):
 def parse_document(kind: type[ModelT], text: str, filename: str) -> ModelT:
     """Parse a pool file. Raises `SwarmletError`."""
     # Parse once only for the checks. `yaml.safe_load` keeps the last of repeated keys, and has no limit on aliases.
-    YamlAliasExpander(ParseDiagnostics(filename)).expand(parse_yaml_tree(text, filename))
+    parse_expanded_tree(text, filename)
     try:
         return validate_document(kind, yaml.safe_load(text), f"{filename}: ")
     except yaml.YAMLError as error:

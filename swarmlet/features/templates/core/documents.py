@@ -4,9 +4,8 @@ from typing import TypeAlias
 
 import yaml
 
-from swarmlet.compose.parse_context import ParseDiagnostics
 from swarmlet.compose.rendering import STRING_TAG, build_string_node, serialize_yaml
-from swarmlet.compose.tree.yaml_parser import YamlAliasExpander, parse_yaml_tree
+from swarmlet.compose.tree.yaml_parser import parse_expanded_tree
 from swarmlet.compose.yaml_nodes import Mapping, Node, Sequence, YamlKind
 from swarmlet.features.templates.core.catalogue import TemplateRefused
 
@@ -22,7 +21,7 @@ class Unquoted(str):
 
 def load_document(text: str, filename: str) -> Section:
     """Parse a Compose file, and expand its aliases. Raises `SwarmletError`."""
-    tree = YamlAliasExpander(ParseDiagnostics(filename)).expand(parse_yaml_tree(text, filename))
+    tree = parse_expanded_tree(text, filename)
     return expect_mapping(_to_value(tree), filename)
 
 
