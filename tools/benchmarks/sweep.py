@@ -30,7 +30,7 @@ COMMANDS = (
     *("logs shop", "logs shop --tail 100", "logs shop --grep 777", "history shop", "history shop 2"),
     *("diagnose", "diagnose shop", "alert ls", "volume ls -A", "backup ls -A", "backup ls shop", "env ls --stack shop"),
     *("image ls", "machine ls", "service ls -A", "exec shop.web true", "rollback shop --dry-run"),
-    *("restore shop --at now --dry-run", "rm shop --volumes --dry-run"),
+    *("restore shop --at now --dry-run", "rm shop --volumes --force --dry-run"),
 )
 ROUTES = (
     *("status", "stacks", "stacks/shop", "services", "tasks", "activity", "alerts", "volumes", "stack-backups"),

@@ -4,7 +4,7 @@ Encoding or decoding 100,000 objects takes half a second, which would block tick
 handles one chunk, about a millisecond of work, and then yields. A snapshot's content is fixed when it starts
 (`Store.view`).
 
-A snapshot is due after enough entries or enough bytes, since a few large entries can fill the memory.
+A snapshot is due after enough entries or enough bytes, since the log is in memory and is replayed at each start.
 """
 
 import asyncio
@@ -20,7 +20,10 @@ from swarmlet.cluster.store import SnapshotLoader, Store, StoreView
 from swarmlet.errors import SwarmletError
 from swarmlet.model.chunked_bytes import SnapshotData, combine_chunks, iter_chunks
 
-SNAPSHOT_AFTER_BYTES = 64 * 1024 * 1024
+LOG_BYTES_MIN = 1024 * 1024
+LOG_BYTES_MAX = 64 * 1024 * 1024
+EXPANSION_FACTOR = 4
+"""Within those bounds, the log may grow to this many times the last snapshot's size (Ongaro's thesis, §5.1.2)."""
 STAGE_BYTES = 512 * 1024
 """The amount of snapshot data written at once between two log writes."""
 FAILED_PAUSE_S = 5.0
@@ -101,6 +104,11 @@ async def restore_snapshot_incrementally(data: SnapshotData, pacer: EventLoopPac
     return loader.finish()
 
 
+def limit_log_bytes(snapshot_bytes: int) -> int:
+    """Return the size of the log at which the next snapshot is due."""
+    return min(max(LOG_BYTES_MIN, EXPANSION_FACTOR * snapshot_bytes), LOG_BYTES_MAX)
+
+
 class SnapshotManager:
     """The background task that takes snapshots of the state machine and installs received ones."""
 
@@ -112,6 +120,8 @@ class SnapshotManager:
         self._entries_per_snapshot = every
         self._stage = stage
         self._compact = compact
+        self._last_size_bytes = 0
+        """The size of the last snapshot that this process has taken or installed."""
         self.taken = 0
         self.installed = 0
         self.longest_step_s = 0.0
@@ -142,7 +152,7 @@ class SnapshotManager:
             return False
         return (
             entries >= self._entries_per_snapshot
-            or machine.bytes_since_snapshot >= SNAPSHOT_AFTER_BYTES
+            or machine.bytes_since_snapshot >= limit_log_bytes(self._last_size_bytes)
             or machine.is_snapshot_due  # after a repair, since the snapshot on disk may hold the diverged state
         )
 
@@ -157,6 +167,7 @@ class SnapshotManager:
         if machine.epoch != epoch:
             return  # the state was replaced meanwhile, so this snapshot is obsolete
         machine.snapshot_taken(index)
+        self._last_size_bytes = len(data)
         self.taken += 1
         self._compact(CompactLog(index, data))
         self._log_completion(pacer, "snapshot_taken", index, view.revision, len(data))
@@ -169,6 +180,7 @@ class SnapshotManager:
         store = await restore_snapshot_incrementally(snapshot.data, pacer)
         if self._machine.received is snapshot:  # otherwise a newer snapshot arrived during decoding
             self._machine.install_snapshot(snapshot, store)
+            self._last_size_bytes = len(snapshot.data)
             self.installed += 1
             self._log_completion(pacer, "snapshot_installed", snapshot.last_index, store.revision, len(snapshot.data))
 
