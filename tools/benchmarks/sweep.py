@@ -27,7 +27,7 @@ PATIENCE_S = 900.0
 FILES_PER_DIRECTORY = 100
 COMMANDS = (
     *("status", "ls", "ps -A", "ps shop", "top shop", "inspect shop", "explain shop.web", "events", "events shop"),
-    *("logs shop", "logs shop --tail 100", "logs shop --grep 777", "history shop", "history shop 2"),
+    *("logs shop", "logs shop --tail 100", "logs shop --grep 777", "history shop", "history shop --source"),
     *("diagnose", "diagnose shop", "alert ls", "volume ls -A", "backup ls -A", "backup ls shop", "env ls --stack shop"),
     *("image ls", "machine ls", "service ls -A", "exec shop.web true", "rollback shop --dry-run"),
     *("restore shop --at now --dry-run", "rm shop --volumes --force --dry-run"),
