@@ -23,7 +23,7 @@ from swarmlet.model.chunked_bytes import SnapshotData, combine_chunks, iter_chun
 LOG_BYTES_MIN = 1024 * 1024
 LOG_BYTES_MAX = 64 * 1024 * 1024
 EXPANSION_FACTOR = 4
-"""Within those bounds, the log may grow to this many times the last snapshot's size (Ongaro's thesis, §5.1.2)."""
+"""Within those bounds, the log may grow to this many times the store's size (Ongaro's thesis, §5.1.2)."""
 STAGE_BYTES = 512 * 1024
 """The amount of snapshot data written at once between two log writes."""
 FAILED_PAUSE_S = 5.0
@@ -104,9 +104,9 @@ async def restore_snapshot_incrementally(data: SnapshotData, pacer: EventLoopPac
     return loader.finish()
 
 
-def limit_log_bytes(snapshot_bytes: int) -> int:
+def limit_log_bytes(store_bytes: int) -> int:
     """Return the size of the log at which the next snapshot is due."""
-    return min(max(LOG_BYTES_MIN, EXPANSION_FACTOR * snapshot_bytes), LOG_BYTES_MAX)
+    return min(max(LOG_BYTES_MIN, EXPANSION_FACTOR * store_bytes), LOG_BYTES_MAX)
 
 
 class SnapshotManager:
@@ -120,8 +120,6 @@ class SnapshotManager:
         self._entries_per_snapshot = every
         self._stage = stage
         self._compact = compact
-        self._last_size_bytes = 0
-        """The size of the last snapshot that this process has taken or installed."""
         self.taken = 0
         self.installed = 0
         self.longest_step_s = 0.0
@@ -152,7 +150,7 @@ class SnapshotManager:
             return False
         return (
             entries >= self._entries_per_snapshot
-            or machine.bytes_since_snapshot >= limit_log_bytes(self._last_size_bytes)
+            or machine.bytes_since_snapshot >= limit_log_bytes(machine.store.size_bytes)
             or machine.is_snapshot_due  # after a repair, since the snapshot on disk may hold the diverged state
         )
 
@@ -167,7 +165,6 @@ class SnapshotManager:
         if machine.epoch != epoch:
             return  # the state was replaced meanwhile, so this snapshot is obsolete
         machine.snapshot_taken(index)
-        self._last_size_bytes = len(data)
         self.taken += 1
         self._compact(CompactLog(index, data))
         self._log_completion(pacer, "snapshot_taken", index, view.revision, len(data))
@@ -180,7 +177,6 @@ class SnapshotManager:
         store = await restore_snapshot_incrementally(snapshot.data, pacer)
         if self._machine.received is snapshot:  # otherwise a newer snapshot arrived during decoding
             self._machine.install_snapshot(snapshot, store)
-            self._last_size_bytes = len(snapshot.data)
             self.installed += 1
             self._log_completion(pacer, "snapshot_installed", snapshot.last_index, store.revision, len(snapshot.data))
 

@@ -9,9 +9,9 @@ from tests.cluster.in_process_nodes import running_nodes, until
 MIB = 1 << 20
 
 
-@pytest.mark.parametrize(("snapshot_mib", "log_mib"), [(0, 1), (2, 8), (100, 64)])
-def test_a_larger_state_is_saved_less_often(snapshot_mib, log_mib) -> None:
-    assert limit_log_bytes(snapshot_mib * MIB) == log_mib * MIB
+@pytest.mark.parametrize(("store_mib", "log_mib"), [(0, 1), (2, 8), (100, 64)])
+def test_a_larger_state_is_saved_less_often(store_mib, log_mib) -> None:
+    assert limit_log_bytes(store_mib * MIB) == log_mib * MIB
 
 
 async def test_rewriting_a_small_state_does_not_fill_the_log(tmp_path) -> None:
