@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+import structlog
 from aiohttp import web
 from msgspec import Struct
 from typing_extensions import override
@@ -13,6 +14,8 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import DRY_RUN_PREFIX, ROOT
 
 ANY_SEGMENT = "*"
+
+log = structlog.get_logger()
 
 
 class RouteModule(Struct, frozen=True):
@@ -69,7 +72,12 @@ class RouteLoader(web.AbstractResource):
         return None, error.allowed_methods if isinstance(error, web.HTTPMethodNotAllowed) else set()
 
     async def _load(self, module: RouteModule) -> Routes:
-        routes: Routes = (await load_module(module.name)).routes
+        try:
+            routes: Routes = (await load_module(module.name)).routes
+        except Exception:
+            # No middleware has begun, and aiohttp's own log is muted. The next request tries again.
+            log.exception("routes_not_loaded", module=module.name)
+            raise
         if module in self._pending:  # a concurrent request may have been first
             self._router.add_routes(routes.definitions())
             self._pending.remove(module)
