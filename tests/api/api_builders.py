@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -45,7 +45,6 @@ from swarmlet.cluster.raft.storage.identity import IDENTITY_FILE, read_identity,
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.activity.unstored import UnstoredEvents
-from swarmlet.features.alerts.incident_store import MemoryIncidentStore
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
 from swarmlet.features.images.pruning import NodePruner
@@ -178,12 +177,15 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                     is_worker=lambda: False,
                     services=dict.fromkeys((TaskRpc, CrashReportService, LogsComponent), _IdleNode()),
                 )
+                with suppress(ModuleNotFoundError):  # the alerts can be removed
+                    from swarmlet.features.alerts.incident_store import MemoryIncidentStore
+
+                    agent.provide(MemoryIncidentStore())
                 for service in (
                     images,
                     NodePruner(consensus, network, FakeRuntime(), None),
                     history,
                     UnstoredEvents(),
-                    MemoryIncidentStore(),
                     ClusterProber(network, membership),
                     UpgradeDriver(consensus, network, clocks.now, 60.0),
                     VolumeCalls(consensus, network),

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+import pytest
 from msgspec.structs import replace
 
 from swarmlet.api.service_views import service_view
@@ -9,7 +10,6 @@ from swarmlet.features.nodes.notes import HostLookups, list_notes
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.spec import TaskTemplate
-from tests.features.scanning.scan_builders import add_image, set_database
 from tests.features.stacks.routes.test_outages import routed, running
 from tests.features.volumes.test_views import snapshot_of
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack
@@ -76,6 +76,9 @@ async def test_a_caller_gets_no_notes_about_other_stacks() -> None:
 
 
 async def test_a_missing_or_outdated_vulnerability_database_is_a_note() -> None:
+    pytest.importorskip("swarmlet.features.scanning")  # it can be removed
+    from tests.features.scanning.scan_builders import add_image, set_database
+
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(a_service(template=TaskTemplate(image=add_image(cluster, 1)))))
     (missing,) = await notes_of(cluster)

@@ -14,8 +14,6 @@ from aiohttp import ClientSession, web
 from lab.signing import Repository, public_pem
 from swarmlet._util.waiting import wait_until
 from swarmlet.cluster.duty import DutyCounters, StepResult, Term
-from swarmlet.features.alerts.core.cluster_rules import AlertContext
-from swarmlet.features.alerts.core.deployment_rules import evaluate_update_reminders
 from swarmlet.features.updates.core import watches
 from swarmlet.features.updates.core.watches import DAY_S
 from swarmlet.features.updates.updater import Updater
@@ -213,6 +211,10 @@ async def test_an_update_that_could_not_be_rehearsed_is_tried_again_less_and_les
 
 @pytest.mark.usefixtures("releases")
 async def test_a_stack_that_falls_behind_gets_a_reminder_every_week(leader: Leader) -> None:
+    pytest.importorskip("swarmlet.features.alerts")  # it can be removed
+    from swarmlet.features.alerts.core.cluster_rules import AlertContext
+    from swarmlet.features.alerts.core.deployment_rules import evaluate_update_reminders
+
     await leader.run()
     await leader.hold(RiskKind.LOSES_DATA)
     await leader.run()

@@ -3,8 +3,6 @@
 import pytest
 
 from swarmlet.features.activity.core import plan_feed
-from swarmlet.features.alerts.core.cluster_rules import AlertContext
-from swarmlet.features.alerts.core.deployment_rules import evaluate_regressions
 from swarmlet.features.deployments.plan import gate
 from swarmlet.features.deployments.plan.gate import Passage
 from swarmlet.model.activity import ACTIVITY, ActivityKind
@@ -22,6 +20,10 @@ from tests.workloads.controllers.controllers_builders import a_stack
 
 
 def list_alerts(site: Site) -> list:
+    pytest.importorskip("swarmlet.features.alerts")  # it can be removed
+    from swarmlet.features.alerts.core.cluster_rules import AlertContext
+    from swarmlet.features.alerts.core.deployment_rules import evaluate_regressions
+
     node = NodeId("n1")
     return list(evaluate_regressions(AlertContext(site.state, site.observed, node, site.now, frozenset({node}))))
 
