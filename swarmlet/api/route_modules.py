@@ -1,5 +1,6 @@
 """Serve the routes of modules that are imported only at their first request."""
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -56,20 +57,26 @@ class RouteLoader(web.AbstractResource):
     @override
     async def resolve(self, request: web.Request) -> tuple[web.UrlMappingMatchInfo | None, set[str]]:
         """Find a request's route. Modules are loaded until one has it, from the longest matching prefix on."""
-        path = request.rel_url.path_safe
-        candidates = [(module.count_matching_segments(path), module) for module in self._pending]
         match = await self._router.resolve(request)
-        for length in sorted({length for length, _ in candidates if length}, reverse=True):
-            if match.http_exception is None:
-                break
-            for module in [module for own_length, module in candidates if own_length == length]:
+        if match.http_exception is None:
+            return match, set()
+
+        for modules in self._rank_pending(request.rel_url.path_safe):
+            for module in modules:
                 await self._load(module)
             match = await self._router.resolve(request)
-
+            if match.http_exception is None:
+                return match, set()
         error = match.http_exception
-        if error is None:
-            return match, set()
         return None, error.allowed_methods if isinstance(error, web.HTTPMethodNotAllowed) else set()
+
+    def _rank_pending(self, path: str) -> list[list[RouteModule]]:
+        """Group the unloaded modules that may have a path by the length of their prefix, the longest first."""
+        modules_by_length = defaultdict[int, list[RouteModule]](list)
+        for module in self._pending:
+            if length := module.count_matching_segments(path):
+                modules_by_length[length].append(module)
+        return [modules_by_length[length] for length in sorted(modules_by_length, reverse=True)]
 
     async def _load(self, module: RouteModule) -> Routes:
         try:

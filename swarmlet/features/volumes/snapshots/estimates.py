@@ -28,7 +28,7 @@ async def estimate_snapshot(agent: AgentContext, volumes: Sequence[Volume]) -> l
 
 
 async def time_last_pass(agent: AgentContext, volumes: Sequence[Volume]) -> float | None:
-    """Return the seconds that the last pass of a snapshot takes at least, or None if a node could not measure that.
+    """Return about how many seconds the last pass of a snapshot takes, or None if a node could not measure that.
 
     That pass visits every file of the plain volumes, as an estimate does.
     """

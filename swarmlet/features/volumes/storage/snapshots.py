@@ -3,8 +3,8 @@
 A plain directory is copied while its services run, and the last changes while they are frozen. The copy is synced
 only after they have been thawed. Each walk of a large tree takes seconds, so a recent one is not repeated.
 
-Even a single btrfs volume needs the freeze: its snapshot lacks the buffered writes
-that arrive while it is taken, but has the synced ones. A database's row could then name an empty file.
+Even a single btrfs volume needs the freeze: its snapshot lacks the buffered writes that arrive while it is taken, but
+has the synced ones. A database's row could then name an empty file.
 
 The first volume's snapshot is marked as complete last, so if it is complete, all the others are too.
 """
@@ -119,11 +119,12 @@ class Snapshotter:
             parts = []
             for ref in refs:
                 parts.append(await self._begin_snapshot(ref, request, in_use))
+            plain_directories = _list_mirror_trees(parts)
             cost = await self._check_space(parts, request)
             count_copied_bytes = _track_progress(cost, progress)
-            space_watchers = [watch_space(self._disk.directory)] if _list_mirror_trees(parts) else []
+            space_watchers = [watch_space(self._disk.directory)] if plain_directories else []
             if request.is_preparation:
-                copy = self._copy_while_running(_list_mirror_trees(parts), cost, count_copied_bytes)
+                copy = self._copy_while_running(plain_directories, cost, count_copied_bytes)
                 await run_with_background(copy, *space_watchers)
                 return
             pause_s = await run_with_background(

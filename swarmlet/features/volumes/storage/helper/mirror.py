@@ -202,7 +202,7 @@ class Mirror:
             return False
 
         is_shareable = self._is_shareable(path, status)
-        if is_shareable and self._base_index[path] == _describe_state(status):
+        if is_shareable and self._is_proven_by_base(path, status, _describe_state(status)):
             self._link(self._base_root + path, path)
             return True
 
